@@ -114,7 +114,7 @@ nightly: $(STAMP) get-kafka get-oldest-kafka get-postgres ## three hours: many s
 	$(BIN)/oncekeeper simulate --long-lives --seeds 500 --quiet
 	$(BIN)/oncekeeper simulate --limits --seeds 300 --quiet
 	$(BIN)/oncekeeper simulate --limits --long-lives --fault "a queue stays paused" --seeds 50 --quiet
-	$(BIN)/coverage run --data-file=$(NIGHTLY)/coverage --branch --include='dedup/*,node/*,raft/*' \
+	$(BIN)/coverage run --data-file=$(NIGHTLY)/coverage --branch --include='dedup/*,node/*,raft/*,worker/*' \
 	  $(BIN)/oncekeeper simulate --seeds 500 --jobs 1 --quiet
 	$(BIN)/coverage report --data-file=$(NIGHTLY)/coverage --show-missing --skip-covered > $(NIGHTLY)/reached.txt
 	$(BIN)/oncekeeper simulate --plants --seeds 200 > $(NIGHTLY)/plants.txt
@@ -132,8 +132,8 @@ bench: $(STAMP) ## measures speed; run it when nothing else runs
 kafka: $(STAMP) ## one Kafka broker on this machine until Ctrl-C (BROKERS=3: three); its data stays
 	@$(BIN)/oncekeeper kafka up $(if $(BROKERS),--brokers $(BROKERS))
 
-console: ## builds the web console's page again, after a change in node/console/web (needs Node.js)
-	cd node/console/web && npm ci --no-audit --no-fund && npm run build
+console: ## builds the web console's page again, after a change in console/web (needs Node.js)
+	cd console/web && npm ci --no-audit --no-fund && npm run build
 
 FUZZ_S ?= 30
 fuzz: $(STAMP) ## every reader of foreign bytes, for 30 s each (FUZZ_S=n)

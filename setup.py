@@ -8,7 +8,7 @@ from setuptools.command.build_py import build_py
 
 # pip leaves the links of the package as text files when it unpacks a zip archive of the repository, and so does git
 # on Windows. Without the links, most of the package would be missing.
-for folder in ("chaos", "dedup", "node", "raft"):
+for folder in ("chaos", "cli", "console", "dedup", "node", "raft", "worker"):
     link = Path(__file__).absolute().with_name("oncekeeper") / folder
     if link.is_file():
         link.unlink()
@@ -21,7 +21,7 @@ FORMER_MODULES = {
     "chaos.testing": "oncekeeper.chaos.testing",
     "chaos.checkers": "oncekeeper.chaos.invariants.check",
     "chaos.lines": "oncekeeper.chaos.recording.file",
-    "node.cli": "oncekeeper.node.cli",
+    "node.cli": "oncekeeper.cli",
     "node.__main__": "oncekeeper.node.__main__",  # a supervisor of that release starts nodes by this name
 }
 """The modules that release 107214b7 had outside of the package, and where they are now."""
@@ -38,12 +38,23 @@ if __name__ == "__main__":
     sys.exit(main())
 """
 
+MOVED_MODULES = {
+    "oncekeeper.api": "oncekeeper.connection.http",
+    "oncekeeper.includes": "oncekeeper.declarations.includes",
+    "oncekeeper.node.workers.python.main": "oncekeeper.worker.main",
+    "oncekeeper.node.workers.python.trial": "oncekeeper.node.code.trial",
+    "oncekeeper.node.workers.reaper": "oncekeeper.worker.reaper",
+    "oncekeeper.times": "oncekeeper.message.times",
+}
+"""What running programs of earlier builds import late, or name when they start a process, and where that is now."""
+
 
 class BuildWithFormerModules(build_py):
     """Adds modules that forward the former names.
 
-    They are in a folder that a .pth file puts at the end of the import path, and without ``__init__.py``. So a
-    module or a folder `chaos` or `node` of the user, or of another package, always comes first.
+    Those of FORMER_MODULES are in a folder that a .pth file puts at the end of the import path, and without
+    ``__init__.py``. So a module or a folder `chaos` or `node` of the user, or of another package, always comes
+    first.
     """
 
     def run(self) -> None:
@@ -57,6 +68,10 @@ class BuildWithFormerModules(build_py):
             file = Path(self.build_lib, "oncekeeper", "former", *old.split(".")).with_suffix(".py")
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(FORWARDER.format(old=old, new=new))
+        for old, new in MOVED_MODULES.items():
+            file = Path(self.build_lib, *old.split(".")).with_suffix(".py")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"from {new} import *\n")
         Path(self.build_lib, "oncekeeper-former.pth").write_text("oncekeeper/former\n")
 
 

@@ -1,1 +1,1 @@
-"""A running node, and the command line."""
+"""One running node."""

@@ -18,13 +18,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config
 from oncekeeper.node.cluster.directory import is_this_machine, read_secret
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.locks import Locked, hold_lock
 from oncekeeper.node.cluster.log_files import rotate_own
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S, die_with
-from oncekeeper.systems import IS_LINUX, NEEDS_LINUX
 
 
 def parse_flags(pairs: list[str]) -> dict[str, str]:

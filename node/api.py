@@ -19,21 +19,21 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.keyring import KeyRing
+from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.port import Appended, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.history.model import TaskOutput
 from oncekeeper.node.history.store import Records
+from oncekeeper.node.pools.events import HandlerStats
+from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
-from oncekeeper.node.workers.events import HandlerStats
-from oncekeeper.node.workers.messages import HandlerInfo, HandlerTimes, Part, Work
-from oncekeeper.node.workers.pulled import PulledTasks
-from oncekeeper.outbox_look import OutboxLook
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Change, Members
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.worker.messages import HandlerInfo, HandlerTimes, Part, Work
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase  # it needs psycopg
@@ -160,7 +160,7 @@ class PeerAnswer(msgspec.Struct, frozen=True):
 
 
 class DeployedCode(msgspec.Struct, frozen=True):
-    """Which deployed code a node has (node/effects/deploying.py). Numbers are 0 if there is none."""
+    """Which deployed code a node has (node/code/deployer.py). Numbers are 0 if there is none."""
 
     node: str
     number: int

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.raft.ledger.commands import (
     Cancel,
     Claim,
@@ -32,7 +33,6 @@ from oncekeeper.raft.ledger.commands import (
     Span,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.systems import BOOT_CLOCK
 
 ABOUT_TASKS = (Claim, Settle, Rule, Cancel, Revive, Hold)
 """The commands that are recorded with what the ledger answered."""

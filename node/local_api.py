@@ -12,9 +12,9 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import Appended, KeyedLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import (
     Deploys,
     FlowStatus,
@@ -29,15 +29,15 @@ from oncekeeper.node.history.store import Records
 from oncekeeper.node.node import Service
 from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.stalls import StallWatch
+from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
+from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.stall import told
-from oncekeeper.node.workers.events import HandlerStats, WorkerStartError
-from oncekeeper.node.workers.messages import HandlerInfo, Part, Work
-from oncekeeper.node.workers.pulled import PulledTasks
-from oncekeeper.outbox_look import OutboxLook
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command
 from oncekeeper.raft.members import Change, Members, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.worker.messages import HandlerInfo, Part, Work
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase

@@ -19,19 +19,19 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.plugins import plugin_of
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.chaos_hooks import CrashPoint, UnseenTasks
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
+from oncekeeper.node.code.deployer import Deploying
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.effects.delay_store import DelayKeeping
-from oncekeeper.node.effects.deploying import Deploying
 from oncekeeper.node.effects.log_reader import Reading
 from oncekeeper.node.effects.other_apps import OtherNodes, waits_note
 from oncekeeper.node.effects.performer import Performing
@@ -49,20 +49,7 @@ from oncekeeper.node.leader.task_requeuer import Sweeping
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.operations.wait import SettledWaiters
-from oncekeeper.node.ports import HttpPart, Parts
-from oncekeeper.node.session.assignment import Assigning
-from oncekeeper.node.session.copied import OldCopy
-from oncekeeper.node.session.fitness import Fitness
-from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
-from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
-from oncekeeper.node.session.member_news import MemberNews
-from oncekeeper.node.session.reach import ReachKeeper
-from oncekeeper.node.session.restored import Recovery
-from oncekeeper.node.session.session import SessionKeeper
-from oncekeeper.node.session.testimony import Testifying
-from oncekeeper.node.telemetry.task_log import TaskLog
-from oncekeeper.node.telemetry.task_output import TaskOutputs
-from oncekeeper.node.workers.events import (
+from oncekeeper.node.pools.events import (
     HandlersChanged,
     PoolEvent,
     Printed,
@@ -71,7 +58,19 @@ from oncekeeper.node.workers.events import (
     WorkerStartError,
     log_event,
 )
-from oncekeeper.node.workers.messages import HandlerInfo, Report
+from oncekeeper.node.ports import HttpPart, Parts
+from oncekeeper.node.recovery.copied import OldCopy
+from oncekeeper.node.recovery.restored import Recovery
+from oncekeeper.node.session.assignment import Assigning
+from oncekeeper.node.session.fitness import Fitness
+from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
+from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
+from oncekeeper.node.session.member_news import MemberNews
+from oncekeeper.node.session.reach import ReachKeeper
+from oncekeeper.node.session.session import SessionKeeper
+from oncekeeper.node.session.testimony import Testifying
+from oncekeeper.node.telemetry.task_log import TaskLog
+from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Answer,
@@ -93,6 +92,7 @@ from oncekeeper.raft.ledger.ledger import Ledger, NewerLedger
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.replica import ReplicaStatus
+from oncekeeper.worker.messages import HandlerInfo, Report
 
 _log = logging.getLogger("oncekeeper.node")
 

@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from oncekeeper.envelope import UNDECODABLE
+from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.node.api import FAN_OUT_MS, PeerAnswer, PeerUnreachable
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024

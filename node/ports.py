@@ -12,21 +12,21 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.port import Item, TaskLog
 from oncekeeper.node.chaos_hooks import Witness
 from oncekeeper.node.cluster.bundles import BundleStore
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.history.model import Attempt, Finished, RecordedEvent, TaskOutput
+from oncekeeper.node.pools.events import PoolEvent
+from oncekeeper.node.pools.evidence import Evidence
+from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.telemetry.metrics import NodeCounts
-from oncekeeper.node.workers.events import PoolEvent
-from oncekeeper.node.workers.evidence import Evidence
-from oncekeeper.node.workers.messages import Report
-from oncekeeper.node.workers.pools import WorkerPools
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica, ReplicaStatus
+from oncekeeper.worker.messages import Report
 
 T = TypeVar("T")
 
@@ -230,7 +230,7 @@ class HttpPart(Protocol):
 
 
 class EvidencePart(Protocol):
-    """The work journals of this node's former lives (node/workers/evidence.py)."""
+    """The work journals of this node's former lives (node/pools/evidence.py)."""
 
     def lives(self) -> Mapping[int, Collection[int]]:
         """Returns the lives whose journals are kept, and for each the incarnations that its journals name."""

@@ -15,8 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from oncekeeper.cluster import http_token
+from oncekeeper.connection.discovery import http_token
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.log.plugins import plugin_of, ring_of, source_of
 from oncekeeper.node.api import NodeFacade
 from oncekeeper.node.chaos_hooks import witness
@@ -43,21 +44,20 @@ from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import RunningNode
 from oncekeeper.node.node import Service
 from oncekeeper.node.peers import PeerClient
+from oncekeeper.node.pools.events import PoolEvent, PoolSettings
+from oncekeeper.node.pools.evidence import Evidence, forget, lives, name_incarnation, read_testimony
+from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePart
-from oncekeeper.node.session.copied import forget_copied
+from oncekeeper.node.recovery.copied import forget_copied
 from oncekeeper.node.telemetry.logs import set_up_logging
 from oncekeeper.node.telemetry.metrics import NodeCounts
-from oncekeeper.node.workers.events import PoolEvent, PoolSettings
-from oncekeeper.node.workers.evidence import Evidence, forget, lives, name_incarnation, read_testimony
-from oncekeeper.node.workers.messages import APART, COMPUTING, COMPUTING_AHEAD, Report
-from oncekeeper.node.workers.pools import WorkerPools
-from oncekeeper.node.workers.python.room import ROOM_MIN
 from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica, ReplicaConfig, ReplicaStatus
 from oncekeeper.raft.storage.files import TimedFiles
 from oncekeeper.raft.storage.store import FOUND_EMPTY
-from oncekeeper.systems import BOOT_CLOCK
+from oncekeeper.worker.messages import APART, COMPUTING, COMPUTING_AHEAD, Report
+from oncekeeper.worker.room import ROOM_MIN
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase

@@ -1,6 +1,6 @@
 """``python -m oncekeeper`` is the command ``oncekeeper``, for machines where that command is not on the PATH."""
 
-from oncekeeper.node.cli import main
+from oncekeeper.cli import main
 
 if __name__ == "__main__":
     main()

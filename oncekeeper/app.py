@@ -17,8 +17,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.client import Client, Stored
+from oncekeeper.conversion.parameters import called, is_method
+from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
+from oncekeeper.declarations.includes import check_include
+from oncekeeper.declarations.limits import QueueLimit, queue_limit
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id, parse_id
-from oncekeeper.envelope import check_options
 from oncekeeper.errors import (
     ApplicationError,
     InvalidHandler,
@@ -30,21 +33,18 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
-from oncekeeper.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
-from oncekeeper.includes import check_include
 from oncekeeper.letters import ON_DEAD, ON_HELD, Letter
-from oncekeeper.limits import QueueLimit, queue_limit
-from oncekeeper.options import ONE_KEY, Options, SubmitOptions, checked
-from oncekeeper.parameters import called, is_method
-from oncekeeper.times import wall_ms
-from oncekeeper.together import Together
+from oncekeeper.message.envelope import check_options
+from oncekeeper.message.times import wall_ms
+from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
+from oncekeeper.submits.together import Together
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from oncekeeper.outbox import DatabaseOutbox
+    from oncekeeper.sql.outbox import DatabaseOutbox
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,7 +99,7 @@ class Submitter(Generic[P, R]):
                 f'App("{self._app.name}", outbox=engine)'
             )
         body = signature.encode(signature.bind(args, kwargs))
-        from oncekeeper.outbox import LateClient  # imported before, when the application was made
+        from oncekeeper.sql.outbox import LateClient  # imported before, when the application was made
 
         # The program may have no access to the cluster, so ask the client only for what needs it.
         key = options.key or uuid.uuid4().hex
@@ -340,7 +340,7 @@ class App:
         self.outbox: DatabaseOutbox | None = None
         if outbox is not None:
             # Not at the top: SQLAlchemy is slow to import, and may not be installed.
-            from oncekeeper.outbox import DatabaseOutbox
+            from oncekeeper.sql.outbox import DatabaseOutbox
 
             self.outbox = DatabaseOutbox(name, outbox, self.handlers)
         self.queues: dict[str, QueueLimit] = {}
@@ -534,7 +534,7 @@ class App:
         except NoCluster:
             if self.outbox is None:
                 raise
-        from oncekeeper.outbox import LateClient  # imported before, when the application was made
+        from oncekeeper.sql.outbox import LateClient  # imported before, when the application was made
 
         # The program has only the database. It can name the task in ``after`` all the same.
         return Handle(

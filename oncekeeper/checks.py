@@ -29,7 +29,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import CheckStrategy, Found
-from oncekeeper.times import Duration, duration_ms
+from oncekeeper.message.times import Duration, duration_ms
 
 if TYPE_CHECKING:
     from email.message import Message
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from oncekeeper.sqlmarks import SqlMarks
+    from oncekeeper.sql.marks import SqlMarks
 
 __all__ = ["CheckStrategy", "Found", "file", "http", "sql"]
 
@@ -76,8 +76,8 @@ def sql(
     may be async.
     """
     # SQLAlchemy is slow to import.
-    import oncekeeper.databases  # noqa: F401
-    from oncekeeper.sqlmarks import SqlMarks
+    import oncekeeper.sql.engines  # noqa: F401
+    from oncekeeper.sql.marks import SqlMarks
 
     return SqlMarks(engine, table, must_mark, result)
 

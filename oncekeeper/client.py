@@ -22,22 +22,11 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from oncekeeper import forks
-from oncekeeper.cluster import Cluster, find_cluster, tls_context
+from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
+from oncekeeper.connection.queries import TaskQuestions
 from oncekeeper.context import CurrentTask
-from oncekeeper.cutting import cut, listed
 from oncekeeper.dedup.ids import NO_IDS, Ids, keyed_id
-from oncekeeper.envelope import (
-    AFTER_MAX,
-    SUBMITTED_BY_CHARS_MAX,
-    TaskBatch,
-    check_after,
-    check_bodies,
-    check_key,
-    check_options,
-    check_tracestate,
-    encode_task,
-)
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     ClusterUnreachable,
     InvalidTask,
@@ -49,8 +38,7 @@ from oncekeeper.errors import (
     UnknownSubmit,
 )
 from oncekeeper.handle import Handle, Handles, program
-from oncekeeper.idsource import IdSource
-from oncekeeper.keyring import KeyMissing
+from oncekeeper.host import fork_safety
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
     Appended,
@@ -63,16 +51,28 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.options import ONE_KEY, Options, SubmitOptions, checked
-from oncekeeper.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
-from oncekeeper.owned_records import submitted_at
-from oncekeeper.questions import TaskQuestions
-from oncekeeper.together import NOT_TOGETHER, Together, block_of, route_outside
+from oncekeeper.message.envelope import (
+    AFTER_MAX,
+    SUBMITTED_BY_CHARS_MAX,
+    TaskBatch,
+    check_after,
+    check_bodies,
+    check_key,
+    check_options,
+    check_tracestate,
+    encode_task,
+)
+from oncekeeper.submits.id_source import IdSource
+from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
+from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
+from oncekeeper.submits.owned_records import submitted_at
+from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
+from oncekeeper.text.cutting import cut, listed
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
-    from oncekeeper.api import ApiClient
+    from oncekeeper.connection.http import ApiClient
 
 T = TypeVar("T")
 
@@ -126,7 +126,7 @@ class Client(TaskQuestions):
         self._plugin: LogPlugin | None = None
         if self.cluster.log is not None:
             try:
-                with forks.none_meanwhile():
+                with fork_safety.none_meanwhile():
                     self._plugin = plugin_of(self.cluster.log.url)
             except LogUnusable as error:
                 raise NoCluster(f"{self.cluster}: {error}") from error
@@ -134,7 +134,7 @@ class Client(TaskQuestions):
         self._nodes_at_ns = self._file_time_ns()
         self._nodes_until = 0.0
         self._start()
-        forks.watch(self)
+        fork_safety.watch(self)
 
     def _start(self) -> None:
         # Guards the log, and the making of connections. Reentrant, because a signal handler may fork while its
@@ -175,7 +175,7 @@ class Client(TaskQuestions):
                     self._http.addresses = self.cluster.addresses
 
     def before_fork(self) -> None:
-        """See oncekeeper/forks.py."""
+        """See oncekeeper/host/fork_safety.py."""
         self._lock.acquire()
         if self._log is not None and self._has_file and not self._appending:
             self._log.close()
@@ -199,7 +199,7 @@ class Client(TaskQuestions):
 
     def close(self) -> None:
         """Closes files and connections. The client can still be used; it then opens them again."""
-        forks.check()
+        fork_safety.check()
         with self._lock:
             for part in (self._log, self._http, self._socket):
                 if part is not None:
@@ -279,7 +279,7 @@ class Client(TaskQuestions):
 
         Raises InvalidTask for a handler that the application does not have, and ClusterUnreachable.
         """
-        forks.check()
+        fork_safety.check()
         check_options(handler, "default", 0, None)
         if handler not in self._queues or time.monotonic() > self._queues_until:
             answer = self.request("GET", "/v1/handlers")
@@ -318,7 +318,8 @@ class Client(TaskQuestions):
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
-        In a handler, they are stored when it has returned (oncekeeper/owned.py), unless ``submit_now`` is True.
+        In a handler, they are stored when it has returned (oncekeeper/submits/owned.py), unless ``submit_now`` is
+        True.
 
         ``due_ms``: when the tasks are due, in milliseconds of the epoch; 0: at once. ``keys``: an idempotency key
         for each task. ``ids``: given after UnknownSubmit, to store the same tasks again. ``after``: the tasks
@@ -327,7 +328,7 @@ class Client(TaskQuestions):
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored. Raises
         UnknownSubmit if the tasks may have been stored: store them again with the error's ``ids``.
         """
-        forks.check()
+        fork_safety.check()
         check_options(handler, queue, ttr_ms, None)
         has_large = check_bodies(bodies)
         if keys and len(keys) != len(bodies):
@@ -415,7 +416,7 @@ class Client(TaskQuestions):
 
         ``together``: all or none; raises InvalidTask if that is not possible. ``has_keys``: whether the program may
         have given keys."""
-        forks.check()
+        fork_safety.check()
         batches = batches_of(submits)
         if route.is_dropped:
             drop_late(submits)
@@ -431,7 +432,7 @@ class Client(TaskQuestions):
 
     def _put(self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False) -> int | None:
         """Stores tasks. Returns how many of them had been submitted before; None if the log cannot tell."""
-        if self._plugin is None or (self._has_file and not forks.may_open_log()):
+        if self._plugin is None or (self._has_file and not fork_safety.may_open_log()):
             return self._post(batches, ids, together)
         grown, known = self._append(batches, ids, together)
         if self._has_file:
@@ -443,7 +444,7 @@ class Client(TaskQuestions):
         ``App.together``."""
         return Together(self, once, submit_now)
 
-    # --- what belongs to the running task (oncekeeper/owned.py) -----------------------------------------------
+    # --- what belongs to the running task (oncekeeper/submits/owned.py) -------------------------------------
 
     @property
     def cluster_id(self) -> str:
@@ -452,7 +453,7 @@ class Client(TaskQuestions):
     @property
     def has_marks(self) -> bool:
         """Whether the log can store tasks together with a mark. Opens the log."""
-        if self._plugin is None or (self._has_file and not forks.may_open_log()):
+        if self._plugin is None or (self._has_file and not fork_safety.may_open_log()):
             return False
         return self.with_log(lambda log: isinstance(log, OnceLog))
 
@@ -540,8 +541,8 @@ class Client(TaskQuestions):
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory."""
-        forks.check()
-        if self._has_file and not forks.may_open_log():
+        fork_safety.check()
+        if self._has_file and not fork_safety.may_open_log():
             raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
         with self._lock:
             self._follow_nodes()
@@ -638,7 +639,7 @@ class Client(TaskQuestions):
         timeout_s: float | None = None,
     ) -> dict[str, Any]:
         """Sends a request to one node after the other until one answers. See ``ApiClient.ask``."""
-        forks.check()
+        fork_safety.check()
         return self._connection().ask(
             method,
             f"{path}?{urlencode(params)}" if params else path,
@@ -649,9 +650,9 @@ class Client(TaskQuestions):
         )
 
     def _connection(self) -> ApiClient:
-        with forks.none_meanwhile():
+        with fork_safety.none_meanwhile():
             # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
-            from oncekeeper.api import ApiClient
+            from oncekeeper.connection.http import ApiClient
 
         with self._lock:
             self._follow_nodes()

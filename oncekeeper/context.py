@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 
-from oncekeeper.cutting import cut
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.errors import OncekeeperError
-from oncekeeper.systems import boot_ns
+from oncekeeper.host.systems import boot_ns
+from oncekeeper.text.cutting import cut
 
 if TYPE_CHECKING:
-    from oncekeeper.times import Duration
+    from oncekeeper.message.times import Duration
 
 R = TypeVar("R")
 D = TypeVar("D")
@@ -43,7 +43,7 @@ class Steward(Protocol):
 
 
 class Results(Protocol):
-    """Where a worker keeps what handlers return, and finds what they have submitted (oncekeeper/results.py)."""
+    """Where a worker keeps what handlers return, and finds what they have submitted (worker/results.py)."""
 
     def keep(self, task: CurrentTask, text: bytes) -> str: ...
 
@@ -73,7 +73,7 @@ class TaskHost:
 
 
 class Holding(Enum):
-    """What an attempt does with the submits of its handler (oncekeeper/owned.py)."""
+    """What an attempt does with the submits of its handler (oncekeeper/submits/owned.py)."""
 
     NONE = 1  # they are stored at once
     HELD = 2
@@ -97,7 +97,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     phase: Phase = Phase.ENDED
     has_raised: bool = False
     owned: Any = None
-    """The OwnedTasks (oncekeeper/owned.py)."""
+    """The OwnedTasks (oncekeeper/submits/owned.py)."""
 
 
 ATTEMPT = "_attempt"
@@ -169,7 +169,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
 
     def extend(self, duration: Duration) -> None:
         """Lets this task run for so long from now (seconds, "5m", a timedelta), if its time to run ends earlier."""
-        from oncekeeper.times import duration_ms  # not at the top: most programs do not need it
+        from oncekeeper.message.times import duration_ms  # not at the top: most programs do not need it
 
         ms = duration_ms(duration)
         if (host := attempt_of(self).host) is not None and host.steward is not None:
@@ -185,7 +185,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
 
 _current: ContextVar[CurrentTask | None] = ContextVar("oncekeeper_current_task", default=None)
 starter: ContextVar[CurrentTask | None] = ContextVar("oncekeeper_starter", default=None)
-"""In a thread that a handler has started: the task of that handler (oncekeeper/inherited.py)."""
+"""In a thread that a handler has started: the task of that handler (oncekeeper/submits/inherited.py)."""
 
 
 def attempt_of(task: CurrentTask) -> RunningAttempt:

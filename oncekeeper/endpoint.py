@@ -20,16 +20,16 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from oncekeeper.arguments import encode_json
+from oncekeeper.connection.pem_files import authorities_in
 from oncekeeper.context import CurrentTask, current_task
-from oncekeeper.cutting import cut_bytes
-from oncekeeper.endpoint_answers import ALREADY_DONE, FAILED, MARK, is_own
-from oncekeeper.envelope import BODY_BYTES_MAX
+from oncekeeper.conversion.arguments import encode_json
 from oncekeeper.errors import AlreadyExecuted, InDoubt
 from oncekeeper.foreign import Foreign, ForeignError, result_of
-from oncekeeper.pem_files import authorities_in
+from oncekeeper.foreign.endpoint_answers import ALREADY_DONE, FAILED, MARK, is_own
+from oncekeeper.message.envelope import BODY_BYTES_MAX
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
-from oncekeeper.text_files import BadText
+from oncekeeper.text.cutting import cut_bytes
+from oncekeeper.text.text_files import BadText
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:

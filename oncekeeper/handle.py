@@ -10,14 +10,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, overload
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order
-from oncekeeper.envelope import check_number_after
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
-from oncekeeper.owned import owned_here
+from oncekeeper.message.envelope import check_number_after
+from oncekeeper.submits.owned import owned_here
 
 if TYPE_CHECKING:
-    from oncekeeper.arguments import Signature
     from oncekeeper.context import TaskProgress
-    from oncekeeper.times import Delay, Duration
+    from oncekeeper.conversion.arguments import Signature
+    from oncekeeper.message.times import Delay, Duration
 
 D = TypeVar("D")
 R = TypeVar("R")
@@ -274,7 +274,7 @@ def ids_before(after: Before | None, cluster_id: Callable[[], str] = str) -> Ids
 def _seconds(timeout: Duration | None) -> float | None:
     if timeout is None or isinstance(timeout, (int, float)):
         return timeout
-    from oncekeeper.times import duration_ms
+    from oncekeeper.message.times import duration_ms
 
     return duration_ms(timeout) / 1000
 

@@ -13,10 +13,12 @@ from typing import Any, Protocol, TypedDict, runtime_checkable
 import msgspec
 
 from oncekeeper import context
-from oncekeeper.arguments import Arguments, Signature
-from oncekeeper.calling import Companion
 from oncekeeper.context import CurrentTask
-from oncekeeper.envelope import BODY_BYTES_MAX, TTR_MS_MAX
+from oncekeeper.conversion.arguments import Arguments, Signature
+from oncekeeper.conversion.calling import Companion
+from oncekeeper.conversion.parameters import called
+from oncekeeper.declarations.hooks import Middleware
+from oncekeeper.declarations.limits import COUNT_MAX, PRIORITY_MAX, parse_rate, whole
 from oncekeeper.errors import (
     AlreadyExecuted,
     InDoubt,
@@ -27,12 +29,10 @@ from oncekeeper.errors import (
     TimeIsUp,
     UnencodableResult,
 )
-from oncekeeper.hooks import Middleware
-from oncekeeper.limits import COUNT_MAX, PRIORITY_MAX, parse_rate, whole
-from oncekeeper.parameters import called
+from oncekeeper.message.envelope import BODY_BYTES_MAX, TTR_MS_MAX
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check
-from oncekeeper.units import DURATION_RULE, Duration, duration_ms, size_bytes
+from oncekeeper.text.units import DURATION_RULE, Duration, duration_ms, size_bytes
 
 KINDS = ("io", "cpu", "pulled")
 LENGTHS = ("short", "long")
@@ -109,7 +109,7 @@ class TaskOptions(Defaults, total=False):
 
 
 class Handler:
-    """One handler, as workers call it. Nodes learn its attributes (``HandlerInfo`` in node/workers/messages.py).
+    """One handler, as workers call it. Nodes learn its attributes (``HandlerInfo`` in worker/messages.py).
 
     Raises ValueError for a wrong option. ``App`` adds the handler's name.
     """
@@ -173,7 +173,7 @@ class Handler:
         self.keep_types = keep_types
         self.middleware: Sequence[Middleware] = ()
         self.owns_tasks = True
-        """Whether what the handler submits is stored when it has returned (oncekeeper/owned.py)."""
+        """Whether what the handler submits is stored when it has returned (oncekeeper/submits/owned.py)."""
         self.strategy: CheckStrategy | None = None
         self.check_function: Callable[..., Any] | None = None
         self._declared_delayed: Callable[..., Any] | None = None

@@ -14,10 +14,10 @@ from glob import glob
 from typing import Any, ClassVar
 
 from oncekeeper.context import CurrentTask, attempt_of
-from oncekeeper.cutting import cut
 from oncekeeper.errors import ApplicationError, InDoubt, TimeIsUp
 from oncekeeper.foreign import Embedded, ForeignError, result_of
 from oncekeeper.retries import GiveUp
+from oncekeeper.text.cutting import cut
 
 INTERFACE = "oncekeeper.Handler"
 OPTIONS = ("-Xmx512m", "-XX:+UseSerialGC")

@@ -7,8 +7,8 @@ import os
 import sys
 
 from oncekeeper.app import App
+from oncekeeper.declarations.includes import import_included
 from oncekeeper.errors import ApplicationError
-from oncekeeper.includes import import_included
 
 
 def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from oncekeeper.errors import OncekeeperError
-from oncekeeper.times import Duration, duration_ms
+from oncekeeper.message.times import Duration, duration_ms
 
 AFTER_MS_MAX = 30 * 86_400_000
 

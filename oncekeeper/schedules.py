@@ -31,9 +31,9 @@ from typing import Final, NamedTuple
 
 from cronsim import CronSim, CronSimError
 
-from oncekeeper.cutting import quoted
 from oncekeeper.errors import InvalidSchedule
-from oncekeeper.times import duration_ms, duration_text
+from oncekeeper.message.times import duration_ms, duration_text
+from oncekeeper.text.cutting import quoted
 
 CATCH_UPS: Final = ("none", "latest", "all")
 EVERY_MS_MIN: Final = 100

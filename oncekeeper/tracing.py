@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.envelope import TRACESTATE_CHARS_MAX
+from oncekeeper.message.envelope import TRACESTATE_CHARS_MAX
 
 _LONG_ENTRY_CHARS = 128
 

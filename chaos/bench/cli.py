@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from oncekeeper.node.cli.options import JsonOption
-from oncekeeper.node.cli.output import BAD_USAGE, DONE, CliError, note, print_json, print_table
+from oncekeeper.cli.options import JsonOption
+from oncekeeper.cli.output import BAD_USAGE, DONE, CliError, note, print_json, print_table
 
 TASKS_MIN, TASKS_MAX = 100, 10_000_000
 

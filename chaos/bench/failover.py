@@ -20,8 +20,8 @@ from oncekeeper.chaos.bench.counting import starts, starts_so_far
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, percentile, rounded, spread
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.harness.nodes import eventually
-from oncekeeper.node.cli.connection import connect_directory
-from oncekeeper.node.cli.output import CliError
+from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.config import Address
 
 TRICKLE_S = 0.005

@@ -18,9 +18,9 @@ from typing import Any
 
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, percentile, rounded
 from oncekeeper.chaos.bench.processes import MB, ProcessMemory, memory
+from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.cli.output import CliError
 from oncekeeper.node.cluster.supervisor import child_environment
 
 BATCH = 1_000

@@ -15,10 +15,10 @@ from typing import Any
 import oncekeeper
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.nodes import eventually
-from oncekeeper.node.cli.connection import Api, connect_directory
-from oncekeeper.node.cli.output import CliError
-from oncekeeper.node.cli.preparing import open_log
-from oncekeeper.node.cli.starting import node_rows, output_tail, wait_ready
+from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.output import CliError
+from oncekeeper.cli.preparing import open_log
+from oncekeeper.cli.starting import node_rows, output_tail, wait_ready
 from oncekeeper.node.cluster.directory import ClusterDirectory, create
 
 APP = "oncekeeper.chaos.bench.app:app"

@@ -24,8 +24,8 @@ from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
 from oncekeeper.chaos.harness.nodes import NotInTime
 from oncekeeper.chaos.local_kafka.trial import trial_log
-from oncekeeper.key_source import KEY_BYTES
-from oncekeeper.node.cli.output import CliError
+from oncekeeper.cli.output import CliError
+from oncekeeper.encryption.key_source import KEY_BYTES
 from oncekeeper.node.cluster.files import write_atomically
 
 ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {

@@ -13,7 +13,7 @@ from oncekeeper.chaos.bench.counting import effects
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import cpu_by_kind
-from oncekeeper.node.cli.output import CliError
+from oncekeeper.cli.output import CliError
 
 POLL_S = 0.002
 STALL_S_MAX = 20.0

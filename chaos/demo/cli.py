@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from oncekeeper.node.cli.options import JsonOption
-from oncekeeper.node.cli.output import BAD_USAGE, DONE, FAILED, CliError, print_json
+from oncekeeper.cli.options import JsonOption
+from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, print_json
 
 ORDERS_MIN = 100  # fewer orders would be done before anything could be killed
 ORDERS_MAX = 10_000_000

@@ -44,14 +44,14 @@ from oncekeeper.chaos.demo.account import (
 from oncekeeper.chaos.local_kafka.broker import Broker
 from oncekeeper.chaos.local_kafka.trial import EMBEDDED, KAFKA, Trial, trial_log
 from oncekeeper.chaos.strike_and_heal import signals_interrupt
+from oncekeeper.cli.connection import Api, connect_directory, quoted
+from oncekeeper.cli.console import running_link
+from oncekeeper.cli.output import CliError, console
+from oncekeeper.cli.preparing import prepare
+from oncekeeper.cli.starting import SupervisorLog, bring_down, is_ready, wait_ready
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.examples.orders import Order, read_orders, write_orders
 from oncekeeper.examples.traps import caught, set_trap
-from oncekeeper.node.cli.connection import Api, connect_directory, quoted
-from oncekeeper.node.cli.console import running_link
-from oncekeeper.node.cli.output import CliError, console
-from oncekeeper.node.cli.preparing import prepare
-from oncekeeper.node.cli.starting import SupervisorLog, bring_down, is_ready, wait_ready
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.locks import signal_holder
 from oncekeeper.node.cluster.supervisor import start_supervisor

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import oncekeeper
-from oncekeeper.api import ApiClient, NoReply
 from oncekeeper.chaos.harness.network_faults import Links
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
@@ -25,10 +24,11 @@ from oncekeeper.chaos.workload.sink import Sink
 from oncekeeper.chaos.workload.traps import HOME
 from oncekeeper.chaos.workload.wrapped import APP, APP_DIR
 from oncekeeper.client import Client
-from oncekeeper.cluster import http_token
+from oncekeeper.connection.discovery import http_token
+from oncekeeper.connection.http import ApiClient, NoReply
+from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, read_secret
-from oncekeeper.node.workers.process import rss_bytes
 
 T = TypeVar("T")
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from oncekeeper.node.cli.options import JsonOption, seconds
-from oncekeeper.node.cli.output import (
+from oncekeeper.cli.options import JsonOption, seconds
+from oncekeeper.cli.output import (
     BAD_USAGE,
     DONE,
     FAILED,
@@ -171,7 +171,7 @@ def _tell_up(kafka: Kafka, as_json: bool) -> None:
 
 
 def _document(kafka: Kafka) -> dict[str, Any]:
-    from oncekeeper.node.workers.process import rss_bytes
+    from oncekeeper.host.systems import rss_bytes
 
     rows = []
     for each in kafka.brokers.values():

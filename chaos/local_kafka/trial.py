@@ -19,9 +19,9 @@ from typing import Any
 from oncekeeper.chaos.local_kafka.broker import Broker, started
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import LogAddress, plugin_of
+from oncekeeper.log.postgresql.urls import is_postgres, split_schema
 from oncekeeper.node.cluster.config import ConfigError
 from oncekeeper.node.cluster.settings import check_log as check_place
-from oncekeeper.postgres import is_postgres, split_schema
 
 EMBEDDED, KAFKA = "embedded", "kafka"
 ANSWER_S = 30.0

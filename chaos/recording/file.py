@@ -18,9 +18,9 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording import first_format
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import id_text, parse_id
-from oncekeeper.formats import too_new
+from oncekeeper.message.formats import too_new
 from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
-from oncekeeper.text_files import lines_in
+from oncekeeper.text.text_files import lines_in
 
 PLACES: Final[Mapping[type[h.HistoryEvent], str]] = {
     h.Submitted: "submitted",

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.workload.load import Kind
+from oncekeeper.cli.output import CliError
+from oncekeeper.cli.preparing import check_application
+from oncekeeper.cli.task_files import opened, tasks_in
 from oncekeeper.loading import load_app
-from oncekeeper.node.cli.output import CliError
-from oncekeeper.node.cli.preparing import check_application
-from oncekeeper.node.cli.task_files import opened, tasks_in
 from oncekeeper.node.cluster.config import ConfigError
 from oncekeeper.node.cluster.supervisor import child_environment
-from oncekeeper.text_files import BadText
+from oncekeeper.text.text_files import BadText
 
 ASK_S = 60
 

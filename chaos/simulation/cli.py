@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from oncekeeper.node.cli.options import JsonOption
-from oncekeeper.node.cli.output import BAD_USAGE, DONE, FAILED, CliError, note, print_json, print_table
+from oncekeeper.cli.options import JsonOption
+from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, note, print_json, print_table
 from oncekeeper.node.cluster.cores import usable_cores
 
 if TYPE_CHECKING:

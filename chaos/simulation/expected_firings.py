@@ -25,7 +25,7 @@ from typing import Any
 from oncekeeper.chaos.simulation.run_record import RunRecord
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import TaskBatch, time_text
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.raft.ledger import commands as c
 
 SCHEDULES = 15

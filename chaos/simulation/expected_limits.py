@@ -8,8 +8,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 
 from oncekeeper.chaos.simulation.run_record import RunRecord
-from oncekeeper.limits import QueueLimit
-from oncekeeper.node.workers.messages import HandlerInfo
+from oncekeeper.declarations.limits import QueueLimit
+from oncekeeper.worker.messages import HandlerInfo
 
 CLOCKS_DIFFER = 0.02
 """Nodes measure windows by clocks that run up to one percent wrong, and two of them may be at work."""

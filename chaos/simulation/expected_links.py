@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL, Life, State
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 
 LINKS = 17
 

@@ -17,8 +17,8 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.run_record import RunRecord
 from oncekeeper.chaos.simulation.workload import FRAIL, RETRIES
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.workers.messages import Work
 from oncekeeper.raft.ledger.commands import Fact, Result
+from oncekeeper.worker.messages import Work
 
 LOSSES = 18
 """The number of the invariant."""

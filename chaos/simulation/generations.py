@@ -26,8 +26,8 @@ from msgspec.structs import replace
 
 import oncekeeper.chaos.simulation.world
 import oncekeeper.node.node
+import oncekeeper.node.recovery.restored
 import oncekeeper.node.session.generation
-import oncekeeper.node.session.restored
 from oncekeeper.chaos.simulation.machines.disk import Disk
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
 from oncekeeper.chaos.simulation.machines.loop import Clock, current
@@ -38,10 +38,10 @@ from oncekeeper.chaos.simulation.patches import patched, stand_ins
 from oncekeeper.chaos.simulation.workload import HANDLERS, OTHER_QUEUE
 from oncekeeper.chaos.simulation.world import EPOCH_MS, PARTITIONS, SESSIONS, Options, World
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.node import Service
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, PutQueue
@@ -397,7 +397,7 @@ def _tell(story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Calla
         (oncekeeper.node.node, "plugin_of", lambda _: SimpleNamespace(is_of_one_machine=False)),
         (SimulatedRestoreNote, "is_exact", False),
         (oncekeeper.node.session.generation, "LEASE_MS", LEASE_MS),
-        (oncekeeper.node.session.restored, "LEASE_MS", LEASE_MS),
+        (oncekeeper.node.recovery.restored, "LEASE_MS", LEASE_MS),
     ]
     with patched(seed, OPTIONS), stand_ins(shared), plant():
         run = _Run(loss, seed)

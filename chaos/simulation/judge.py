@@ -28,9 +28,9 @@ from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.chaos_hooks import token_of
-from oncekeeper.node.workers.messages import Work
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.worker.messages import Work
 
 DIGEST_EVERY = 64
 LEDGER_AHEAD_MS = 4000.0

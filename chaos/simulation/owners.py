@@ -1,4 +1,5 @@
-"""Some simulated handlers submit tasks. The product's own code gathers and stores them (oncekeeper/owned.py).
+"""Some simulated handlers submit tasks. The product's own code gathers and stores them
+(oncekeeper/submits/owned.py).
 
 Each attempt submits other tasks. So the judge sees from which attempt a task comes.
 """
@@ -13,18 +14,18 @@ from zlib import crc32
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.chaos.simulation.world import World
 from oncekeeper.client import Client
-from oncekeeper.cluster import Cluster
+from oncekeeper.connection.discovery import Cluster
 from oncekeeper.context import CurrentTask, TaskHost
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.handlers import Handler
-from oncekeeper.idsource import IdSource
 from oncekeeper.log.port import ReturnMark, TaskLog
-from oncekeeper.node.workers.messages import Work
-from oncekeeper.node.workers.python.handlers import calls_of
-from oncekeeper.node.workers.python.owning import hosts
-from oncekeeper.results import KeptResults
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.submits.id_source import IdSource
+from oncekeeper.worker.handlers import calls_of
+from oncekeeper.worker.messages import Work
+from oncekeeper.worker.owning import hosts
+from oncekeeper.worker.results import KeptResults
 
 T = TypeVar("T")
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import oncekeeper.dedup.keyed
+import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
 import oncekeeper.node.coordinator.delays
 import oncekeeper.node.coordinator.dependents
@@ -18,13 +19,12 @@ import oncekeeper.node.leader.task_requeuer
 import oncekeeper.node.leader.version_raiser
 import oncekeeper.node.node
 import oncekeeper.node.operations.reschedule
+import oncekeeper.node.pools.pools
+import oncekeeper.node.pools.slot
+import oncekeeper.node.pools.supervisor
 import oncekeeper.node.session.ledger_comparison
-import oncekeeper.node.workers.pools
-import oncekeeper.node.workers.slot
-import oncekeeper.node.workers.supervisor
 import oncekeeper.raft.consensus.pysyncobj
 import oncekeeper.raft.storage.snapshot_file
-import oncekeeper.times
 from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
 from oncekeeper.chaos.simulation.machines.loop import Killed, current
 from oncekeeper.chaos.simulation.machines.workers import (
@@ -83,13 +83,13 @@ def patched(seed: int, options: Options) -> Iterator[None]:
     """Installs the replacements for the time of a run."""
     settings = None
     places: list[tuple[Any, str, Any]] = [
-        (oncekeeper.node.workers.pools, "time", MachineTime),
-        (oncekeeper.node.workers.pools, "Crew", SimulatedCrew),
-        (oncekeeper.node.workers.supervisor, "time", MachineTime),
-        (oncekeeper.node.workers.supervisor, "WorkerProcess", WorkerProcess),
-        (oncekeeper.node.workers.slot, "time", MachineTime),
+        (oncekeeper.node.pools.pools, "time", MachineTime),
+        (oncekeeper.node.pools.pools, "Crew", SimulatedCrew),
+        (oncekeeper.node.pools.supervisor, "time", MachineTime),
+        (oncekeeper.node.pools.supervisor, "WorkerProcess", WorkerProcess),
+        (oncekeeper.node.pools.slot, "time", MachineTime),
         (oncekeeper.node.chaos_hooks, "die", _die),
-        (oncekeeper.times, "time", MachineTime),
+        (oncekeeper.message.times, "time", MachineTime),
         # Shorter in the same proportion as the sessions of a run.
         (oncekeeper.node.operations.reschedule, "HOLD_MS", 2_500),
         (oncekeeper.node.operations.reschedule, "TELL_S", 3.4),

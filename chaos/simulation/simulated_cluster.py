@@ -43,9 +43,9 @@ from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, Options, World
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import ENQUEUED
 from oncekeeper.log.delay_port import ENQUEUE, Delayed
 from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.node.node import Service
 from oncekeeper.raft.ledger.state import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST

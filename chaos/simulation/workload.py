@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import msgspec
 
-from oncekeeper.limits import QueueLimit
-from oncekeeper.node.workers.messages import HandlerInfo, Work
+from oncekeeper.declarations.limits import QueueLimit
+from oncekeeper.worker.messages import HandlerInfo, Work
 
 OTHER_QUEUE = "letters"
 """A queue that the application names. Clients submit no tasks to it."""

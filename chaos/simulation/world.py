@@ -30,8 +30,8 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.node import Service
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Work
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended, HandlerInfo, Work
 
 PARTITIONS = 6
 SPARES = 4

@@ -31,8 +31,8 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.pidfds import open_process
-from oncekeeper.systems import IS_LINUX, kill_marked
+from oncekeeper.host.pidfds import open_process
+from oncekeeper.host.systems import IS_LINUX, kill_marked
 
 PR_SET_CHILD_SUBREAPER = 36
 MARK_VARIABLE = "OK_CRASH_POINT"

@@ -11,7 +11,7 @@ from oncekeeper.chaos.testing.loops import HandlerLoop, call_as_a_worker
 from oncekeeper.chaos.testing.steps import Place, Walk
 from oncekeeper.context import CurrentTask
 from oncekeeper.handlers import Handler
-from oncekeeper.node.workers.python.handlers import Calls
+from oncekeeper.worker.handlers import Calls
 
 
 class WorkerDied(BaseException):

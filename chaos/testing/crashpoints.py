@@ -41,9 +41,9 @@ from oncekeeper.chaos.testing.submits import (
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, InvalidHandler
 from oncekeeper.handlers import Handler
-from oncekeeper.node.workers.python.failures import one_line
-from oncekeeper.node.workers.python.handlers import calls_of
-from oncekeeper.systems import IS_POSIX
+from oncekeeper.host.systems import IS_POSIX
+from oncekeeper.worker.failures import one_line
+from oncekeeper.worker.handlers import calls_of
 
 PLACES_MAX = 100
 HALVINGS_MAX = 100  # the most places that are tried between lines with different results

@@ -6,10 +6,10 @@ from typing import Any
 
 from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, parse_id
-from oncekeeper.envelope import ENQUEUED, decode_task
 from oncekeeper.errors import UnknownTask
 from oncekeeper.handle import Handle
 from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.message.envelope import ENQUEUED, decode_task
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.why import Facts, LogEntryRef
 

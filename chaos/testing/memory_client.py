@@ -11,15 +11,15 @@ from oncekeeper.chaos.testing.facts import facts_of
 from oncekeeper.chaos.testing.schedules import cancel, reschedule, retry
 from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.client import Client
-from oncekeeper.cluster import Cluster
+from oncekeeper.connection.discovery import Cluster
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, TaskCancelled, TaskFailed
-from oncekeeper.idsource import IdSource
 from oncekeeper.log.port import ReturnMark, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.lookup import finished_attempt
 from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
+from oncekeeper.submits.id_source import IdSource
 
 T = TypeVar("T")
 

@@ -28,13 +28,13 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
 from oncekeeper.handlers import Handler
+from oncekeeper.message.times import Duration, duration_ms
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.why import Facts, story
-from oncekeeper.node.workers.python.handlers import calls_of_app
-from oncekeeper.node.workers.python.setup import as_a_worker, call_hook, call_stop_hooks
 from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
-from oncekeeper.results import KeptResults
-from oncekeeper.times import Duration, duration_ms
+from oncekeeper.worker.handlers import calls_of_app
+from oncekeeper.worker.results import KeptResults
+from oncekeeper.worker.setup import as_a_worker, call_hook, call_stop_hooks
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -17,14 +17,14 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
-from oncekeeper.node.workers.evidence import Evidence
-from oncekeeper.node.workers.messages import Ended, Mode, Part, Report, Work
-from oncekeeper.node.workers.python.failures import failure_of, one_line, short_trace
-from oncekeeper.node.workers.python.handlers import encode_result, task_fields
 from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.failures import failure_of, one_line, short_trace
+from oncekeeper.worker.handlers import encode_result, task_fields
+from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 SESSION_TIMEOUT_MS = 4_000
 LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX

@@ -14,9 +14,9 @@ from oncekeeper.chaos.testing.facts import facts_of
 from oncekeeper.chaos.testing.loops import beside_the_loop
 from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import Refused, UnknownTask
 from oncekeeper.log.port import TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleDriver

@@ -13,11 +13,11 @@ from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.client import Client, Stored
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.port import ReturnMark
-from oncekeeper.owned import OwnedTasks, batches_of
-from oncekeeper.owned_records import EarlyRecord, digest_of
-from oncekeeper.results import KeptResults
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.submits.owned import OwnedTasks, batches_of
+from oncekeeper.submits.owned_records import EarlyRecord, digest_of
+from oncekeeper.worker.results import KeptResults
 
 # A task that was submitted: its handler, and its id if it has a key. Without a key each submit makes another task.
 Submit = tuple[str, str]

@@ -8,15 +8,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ReturnMark
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.history.model import Attempt, RecordedEvent, recorded
 from oncekeeper.node.leader import task_requeuer as sweeper
-from oncekeeper.node.workers.messages import HandlerInfo
-from oncekeeper.node.workers.python.handlers import Calls
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Command,
@@ -33,6 +31,8 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.handlers import Calls
+from oncekeeper.worker.messages import HandlerInfo
 
 EPOCH_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 STEP_MS_MAX = 300_000  # by how much the ledger's clock moves at once if nothing happens meanwhile

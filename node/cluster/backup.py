@@ -10,7 +10,7 @@ A backup is what a power cut would leave, though its parts were copied one after
 If the log is in a database or on a broker, only step 2 is left. The log has its own backups, and may be older or
 newer than the ledger in ours.
 
-A restored cluster begins a new life, as node/session/restored.py explains. It has only the nodes of the machine on
+A restored cluster begins a new life, as node/recovery/restored.py explains. It has only the nodes of the machine on
 which the backup was made. If there were others, they join anew.
 """
 
@@ -28,9 +28,10 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.envelope import time_text
 from oncekeeper.log.embedded.copying import add_new_tasks, copy_database
 from oncekeeper.log.embedded.file import log_path
+from oncekeeper.message.envelope import time_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.bundles import DEPLOYED
 from oncekeeper.node.cluster.containers import ContainerDirectory
 from oncekeeper.node.cluster.directory import CERTS, ClusterDirectory, make_home, open_cluster
@@ -40,8 +41,7 @@ from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.recovery import JournalError
 from oncekeeper.raft.storage.snapshot_file import SnapshotError
-from oncekeeper.text_files import read_json
-from oncekeeper.times import wall_ms
+from oncekeeper.text.text_files import read_json
 
 FORMAT: Final = 1
 MANIFEST: Final = "backup.json"

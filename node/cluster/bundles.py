@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 
-from oncekeeper.cutting import quoted
-from oncekeeper.formats import too_new
+from oncekeeper.message.formats import too_new
 from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
+from oncekeeper.text.cutting import quoted
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -26,11 +26,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from oncekeeper.connection.pem_files import Kind, read_pem
 from oncekeeper.node.cluster.addresses import NODE_ID, NODE_ID_RULE, ConfigError, check_hosts
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, check_private, write_atomically
-from oncekeeper.pem_files import Kind, read_pem
 from oncekeeper.raft.transport.tls import SCHEME, node_uri
-from oncekeeper.text_files import BadText
+from oncekeeper.text.text_files import BadText
 
 DAYS: Final = 825
 """How long a node's certificate is valid if a person has asked for it. People can renew it in time."""

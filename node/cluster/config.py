@@ -15,7 +15,8 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.formats import too_new
+from oncekeeper.log.postgresql.urls import without_password
+from oncekeeper.message.formats import too_new
 from oncekeeper.node.cluster.addresses import (
     Address,
     ConfigError,
@@ -38,9 +39,8 @@ from oncekeeper.node.cluster.settings import (
     check_together,
     refuse_shown_password,
 )
-from oncekeeper.postgres import without_password
-from oncekeeper.text_files import BadText, read_json, read_text, toml_of
-from oncekeeper.units import duration_ms, size_bytes, truth
+from oncekeeper.text.text_files import BadText, read_json, read_text, toml_of
+from oncekeeper.text.units import duration_ms, size_bytes, truth
 
 __all__ = [
     "CRASH_STEPS",

@@ -14,7 +14,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Final
 
-from oncekeeper.key_source import Source
+from oncekeeper.encryption.key_source import Source
 from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, make_all
 from oncekeeper.node.cluster.config import NodeConfig, load_config
@@ -33,7 +33,7 @@ from oncekeeper.node.cluster.directory import (
 from oncekeeper.node.cluster.files import CertFiles, write_atomically
 from oncekeeper.node.cluster.joining import KAFKA_PROPERTIES, KEYS, keys_in_file
 from oncekeeper.node.cluster.restored import is_in_container
-from oncekeeper.text_files import read_text
+from oncekeeper.text.text_files import read_text
 
 APP_DIR: Final = Path("/app")
 NODE_TOML: Final = f"""\

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from oncekeeper.systems import cores
+from oncekeeper.host.systems import cores
 
 
 def usable_cores(root: Path = Path("/")) -> int:

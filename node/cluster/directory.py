@@ -19,7 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, cast
 
-from oncekeeper.cluster import SECRET_BYTES
+from oncekeeper.connection.discovery import SECRET_BYTES
+from oncekeeper.encryption.private_files import exposure
+from oncekeeper.host.systems import wait_for_lock
 from oncekeeper.node.cluster.addresses import Address, check_hosts
 from oncekeeper.node.cluster.config import (
     FORMAT,
@@ -32,10 +34,8 @@ from oncekeeper.node.cluster.config import (
 )
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, write_atomically
 from oncekeeper.node.cluster.locks import lock_holder
-from oncekeeper.private_files import exposure
 from oncekeeper.raft.members import OBSERVERS_MAX, VOTERS_MAX
-from oncekeeper.systems import wait_for_lock
-from oncekeeper.text_files import BadText, read_json, read_text
+from oncekeeper.text.text_files import BadText, read_json, read_text
 
 # The file says that a node has no data yet. The node removes it when it stores its first data
 # (raft/storage/store.py).

@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from oncekeeper.encryption.private_files import exposure
+from oncekeeper.host.systems import sync
 from oncekeeper.node.cluster.addresses import ConfigError
-from oncekeeper.private_files import exposure
 from oncekeeper.raft.storage.files import OS_FILES
-from oncekeeper.systems import sync
 
 
 class ClusterError(Exception):

@@ -18,10 +18,10 @@ import os
 import time
 from pathlib import Path
 
-from oncekeeper.formats import too_new
+from oncekeeper.host.systems import sync
+from oncekeeper.message.formats import too_new
 from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.raft.storage.files import OS_FILES, birth_ns
-from oncekeeper.systems import sync
 
 NAME = "incarnation"
 FORMAT = 1

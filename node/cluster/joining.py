@@ -21,9 +21,10 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from oncekeeper.envelope import time_text
+from oncekeeper.encryption.key_source import Source
 from oncekeeper.errors import LogUnusable
-from oncekeeper.key_source import Source
+from oncekeeper.message.envelope import time_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, ConfigError
 from oncekeeper.node.cluster.certs import (
     DAYS_UNWATCHED,
@@ -39,8 +40,7 @@ from oncekeeper.node.cluster.directory import CERTS, ClusterDirectory, complete,
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, write_atomically
 from oncekeeper.node.cluster.tls import clean_files
 from oncekeeper.raft.transport.tls import server_context
-from oncekeeper.text_files import read_json, read_text
-from oncekeeper.times import wall_ms
+from oncekeeper.text.text_files import read_json, read_text
 
 PORT: Final = 8443
 BODY_BYTES_MAX: Final = 16_384

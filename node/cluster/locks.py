@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from oncekeeper.host.pidfds import open_process, signal_process
+from oncekeeper.host.systems import IS_LINUX, try_lock
 from oncekeeper.node.cluster.files import ClusterError
-from oncekeeper.pidfds import open_process, signal_process
-from oncekeeper.systems import IS_LINUX, try_lock
 
 RESTART_LOCK = "restart.lock"
-"""In a node's directory. A command holds it while it restarts the node (node/cli/turns.py)."""
+"""In a node's directory. A command holds it while it restarts the node (cli/turns.py)."""
 LOOK_S_MAX = 1.0
 """Processes that only ask whether a lock is held (``is_held``) keep others out for a moment. After this time,
 something else does."""

@@ -1,4 +1,4 @@
-"""Prepares the files from which a cluster recovers. The nodes do the rest (node/session/restored.py).
+"""Prepares the files from which a cluster recovers. The nodes do the rest (node/recovery/restored.py).
 
 The cluster goes on with the nodes of one machine. The others are removed from its list of members, so they cannot
 take part in an election if they come back, and the log tells them that they were replaced.
@@ -21,6 +21,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import generations_of
 from oncekeeper.log.plugins import LogAddress, open_place, plugin_of
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, check_hosts
 from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, issue
 from oncekeeper.node.cluster.config import NodeConfig, load_config
@@ -33,7 +34,6 @@ from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.recovery import JournalError
 from oncekeeper.raft.storage.snapshot_file import SnapshotError
 from oncekeeper.raft.storage.store import StoreLost
-from oncekeeper.times import wall_ms
 
 ANSWER_S: Final = 4.0
 """How long nodes have to say that they work. Each looks at the log once a second."""

@@ -17,14 +17,14 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.formats import too_new
+from oncekeeper.message.formats import too_new
 from oncekeeper.node.cluster import certs
 from oncekeeper.node.cluster.addresses import ConfigError, check_hosts
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, write_atomically
 from oncekeeper.node.cluster.tls import load_tls
-from oncekeeper.text_files import BadText, read_json
+from oncekeeper.text.text_files import BadText, read_json
 
 OUTGOING: Final = "outgoing"
 """The folder with the parcels, and with a copy of the certificate in each."""

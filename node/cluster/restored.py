@@ -1,6 +1,6 @@
 """The note in a cluster's directory that says: the whole cluster was put back from a copy.
 
-It is written when this is known, and removed when the cluster has recovered (node/session/restored.py).
+It is written when this is known, and removed when the cluster has recovered (node/recovery/restored.py).
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from oncekeeper.formats import after_format_line
+from oncekeeper.message.formats import after_format_line
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig
 from oncekeeper.node.cluster.files import write_atomically
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.locks import hold_lock
-from oncekeeper.text_files import read_text
+from oncekeeper.text.text_files import read_text
 
 NAME = "restored"
 FORMAT = 1

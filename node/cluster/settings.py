@@ -15,8 +15,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from oncekeeper.log.postgresql.urls import is_clear, without_password
 from oncekeeper.node.cluster.addresses import NODE_ID, NODE_ID_RULE, Address, ConfigError, PeerAddress
-from oncekeeper.postgres import is_clear, without_password
 
 if TYPE_CHECKING:
     from oncekeeper.log.plugins import LogAddress

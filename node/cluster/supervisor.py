@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import Any
 
 import oncekeeper
+from oncekeeper.host.systems import signal_at_end_of
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import ConfigError, load_config, load_with_origins
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, open_cluster, refuse_taken_ports
 from oncekeeper.node.cluster.files import CertFiles, ClusterError
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held, live_holder, lock_holder, signal_holder
 from oncekeeper.node.cluster.log_files import rotate, rotate_own
-from oncekeeper.systems import signal_at_end_of
-from oncekeeper.times import wall_ms
 
 EXIT_BAD_CONFIG = 2
 EXIT_LOCKED = 75  # EX_TEMPFAIL: another process is this node

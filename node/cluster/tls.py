@@ -20,10 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from oncekeeper.connection.pem_files import Kind, pem_of
+from oncekeeper.host.systems import file_in_memory
 from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, check_private
-from oncekeeper.pem_files import Kind, pem_of
 from oncekeeper.raft.transport.tls import (
     WRONG_ID,
     Channel,
@@ -33,8 +34,7 @@ from oncekeeper.raft.transport.tls import (
     client_context,
     server_context,
 )
-from oncekeeper.systems import file_in_memory
-from oncekeeper.text_files import BadText
+from oncekeeper.text.text_files import BadText
 
 _log = logging.getLogger("oncekeeper.tls")
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.slices import LineName, TaskSlice
 
 LIGHT_BYTES = 1024

@@ -32,9 +32,9 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
-from oncekeeper.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
 from oncekeeper.log.delay_port import LogPosition, has_no_time
 from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.body_room import BodyRoom, weight_of
@@ -77,7 +77,6 @@ from oncekeeper.node.coordinator.slices import SpanReader, State, TaskSlice, gat
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Doubts
 from oncekeeper.node.history.model import Attempt
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Mode, Report
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,
@@ -91,6 +90,7 @@ from oncekeeper.raft.ledger.commands import (
     Span,
 )
 from oncekeeper.raft.ledger.limits import Scopes
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
 
 DUE_LOOK_MS = 10_000
 EARLY_LOOK_MS = 50

@@ -11,14 +11,14 @@ from hashlib import blake2b
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
-from oncekeeper.envelope import BODY_BYTES_MAX, TaskBatch, encode_task
 from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
+from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch, encode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.settlements import Closing
 from oncekeeper.node.coordinator.slices import State, TaskSlice
-from oncekeeper.node.workers.messages import HandlerInfo
+from oncekeeper.worker.messages import HandlerInfo
 
 
 def id_of_entry(partition: int, offset: int, raw: bytes) -> bytes:

@@ -25,7 +25,6 @@ from dataclasses import dataclass
 
 from attrs import define, field
 
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
@@ -40,6 +39,7 @@ from oncekeeper.log.delay_port import (
     when_resumed,
 )
 from oncekeeper.log.port import Fetched, Undecodable
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dependents import Before, Dependents
 from oncekeeper.node.coordinator.due_queue import Dues, EnqueueDue, FetchDue, part_of

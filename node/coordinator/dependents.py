@@ -23,7 +23,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
     Delayed,
@@ -31,6 +30,7 @@ from oncekeeper.log.delay_port import (
     waits_for_tasks,
     when_executed,
 )
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import Left, State, TaskSlice, is_keyed

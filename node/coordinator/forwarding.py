@@ -14,8 +14,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping
 
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import enqueued
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.slices import State, TaskSlice
 

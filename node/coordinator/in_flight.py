@@ -16,8 +16,8 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.settlements import Closing
 from oncekeeper.node.coordinator.slices import State, TaskSlice
-from oncekeeper.node.workers.messages import Ended, Report, Work
 from oncekeeper.raft.ledger.limits import Scopes
+from oncekeeper.worker.messages import Ended, Report, Work
 
 STUCK_MS: Final = 250
 """How long a task of a short handler may run before it counts as one that does not end."""

@@ -41,7 +41,8 @@ from oncekeeper.node.coordinator.learned_classes import IO, LONG, SHORT, UNKNOWN
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.slices import TaskSlice
-from oncekeeper.node.workers.messages import (
+from oncekeeper.raft.ledger.commands import PutClass
+from oncekeeper.worker.messages import (
     APART,
     COMPUTING,
     COMPUTING_AHEAD,
@@ -50,7 +51,6 @@ from oncekeeper.node.workers.messages import (
     RecentMean,
     Report,
 )
-from oncekeeper.raft.ledger.commands import PutClass
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate
 GROWTH = 2.0
@@ -156,7 +156,7 @@ class Lane:
         slots = max(1, self.slots - long)
         by_slots = slots + max(1, slots // 4) - math.ceil(short)
         # Other handlers may have claimed much work ahead. A task of this one need not wait for that, because the
-        # workers take turns (node/workers/waiting_work.py).
+        # workers take turns (node/pools/waiting_work.py).
         at_least = 0 if flow.outstanding else 1
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
 

@@ -20,9 +20,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from oncekeeper.node.workers.messages import HandlerInfo, HandlerTimes
 from oncekeeper.raft.ledger.commands import PutClass
 from oncekeeper.raft.ledger.state import HandlerClass
+from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 
 LONG_US = 100_000
 SHORT_US = 50_000

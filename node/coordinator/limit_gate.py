@@ -14,7 +14,6 @@ from collections.abc import Mapping
 
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.slices import TaskSlice
-from oncekeeper.node.workers.messages import HandlerInfo
 from oncekeeper.raft.ledger.commands import PutLimit
 from oncekeeper.raft.ledger.limits import (
     NO_LIMIT,
@@ -23,6 +22,7 @@ from oncekeeper.raft.ledger.limits import (
     usual_start_within_ms,
 )
 from oncekeeper.raft.ledger.waiting_line import PLACE_MS, Scopes, Turn, Waiter
+from oncekeeper.worker.messages import HandlerInfo
 
 LIMITED_SINCE = 2
 """The version of the ledger that brought limits."""

@@ -13,17 +13,17 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
 from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.due_queue import EnqueueDue as EnqueueDue
 from oncekeeper.node.coordinator.due_queue import FetchDue as FetchDue
 from oncekeeper.node.coordinator.due_queue import LoadDue as LoadDue
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.history.model import Attempt
-from oncekeeper.node.workers.messages import HandlerInfo, Report, Work
 from oncekeeper.raft.ledger import reads
 from oncekeeper.raft.ledger.commands import Answer, Command
+from oncekeeper.worker.messages import HandlerInfo, Report, Work
 
 # --- what the coordinator is given ----------------------------------------------------------------------------
 

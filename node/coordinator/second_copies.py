@@ -20,8 +20,8 @@ from itertools import groupby
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import ENQUEUED
 from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import TaskSlice

@@ -6,13 +6,13 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from oncekeeper.causes import Cause, cause_of_text
 from oncekeeper.dedup.ids import Ids, key_places
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.node.coordinator.slices import State, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.node.workers.messages import Culprit, Ended, HandlerInfo, Mode, Work
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
+from oncekeeper.worker.causes import Cause, cause_of_text
+from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Work
 
 
 @dataclass(slots=True)

@@ -17,8 +17,8 @@ from typing import ClassVar, Final, TypeVar
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import ENQUEUED, TaskBatch
 from oncekeeper.log.delay_port import Delayed
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
 T = TypeVar("T")

@@ -40,8 +40,8 @@ from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.pasts import by_past, divided
 from oncekeeper.node.coordinator.settlements import make_work, retry_delay_ms
 from oncekeeper.node.coordinator.slices import Left, State, TaskSlice, gather_ids, is_keyed
-from oncekeeper.node.workers.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 from oncekeeper.raft.ledger.commands import Rule, Verdict
+from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 
 
 class _Step(Enum):

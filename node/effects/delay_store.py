@@ -12,8 +12,8 @@ from typing import cast
 
 from attrs import define, field
 
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import KeyMissing
 from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_up_to, store_of
 from oncekeeper.log.port import Appended
 from oncekeeper.node.chaos_hooks import CrashPoint

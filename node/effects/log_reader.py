@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from attrs import define, field
 
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import KeyMissing
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
 from oncekeeper.log.port import Fetched, Item, bytes_of
 from oncekeeper.node.coordinator import messages as m

@@ -11,7 +11,7 @@ from typing import Any
 from attrs import define
 
 from oncekeeper.node.api import PeerUnreachable
-from oncekeeper.node.workers.messages import HandlerInfo
+from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.node")
 

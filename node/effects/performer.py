@@ -17,9 +17,9 @@ from typing import Any, assert_never
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.port import MovableLog, ParkedTask
 from oncekeeper.log.port import TaskLog as Log
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
@@ -28,11 +28,11 @@ from oncekeeper.node.effects.delay_store import DelayKeeping
 from oncekeeper.node.effects.log_reader import Reading
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Clock, GuardPart, RecordsPart
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.task_log import TaskLog
 from oncekeeper.node.telemetry.task_output import TaskOutputs
-from oncekeeper.node.workers.pools import WorkerPools
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Answered,

@@ -17,8 +17,8 @@ from typing import assert_never
 
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.chaos_hooks import NoWitness, Witness
+from oncekeeper.node.pools.events import Histogram
 from oncekeeper.node.telemetry.stall import WAY_OUT
-from oncekeeper.node.workers.events import Histogram
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Command, Effects, Proposal
 from oncekeeper.raft.ledger.idempotency import is_forgotten

@@ -11,8 +11,6 @@ from enum import IntEnum
 
 import msgspec
 
-from oncekeeper.causes import Cause
-from oncekeeper.cutting import quoted
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.raft.ledger.commands import (
     Answered,
@@ -25,6 +23,8 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     Testified,
 )
+from oncekeeper.text.cutting import quoted
+from oncekeeper.worker.causes import Cause
 
 
 class HistoryAway(Exception):

@@ -23,10 +23,18 @@ import psycopg
 from psycopg import errors
 from psycopg.conninfo import conninfo_to_dict
 
-from oncekeeper.causes import Cause
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import NO_KEYS, KeyRing
+from oncekeeper.log.postgresql.urls import (
+    DEFAULTS,
+    end_silent_writers,
+    has_schema,
+    has_table,
+    hiding_schema,
+    missing_right,
+    split_schema,
+)
 from oncekeeper.node.history.model import (
     Attempt,
     Ending,
@@ -42,15 +50,7 @@ from oncekeeper.node.history.model import (
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, PREFIX, SealedTexts, heads
 from oncekeeper.node.history.sqlite import RUN_MAX, SEALED_COLUMNS
-from oncekeeper.postgres import (
-    DEFAULTS,
-    end_silent_writers,
-    has_schema,
-    has_table,
-    hiding_schema,
-    missing_right,
-    split_schema,
-)
+from oncekeeper.worker.causes import Cause
 
 T = TypeVar("T")
 

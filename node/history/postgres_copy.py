@@ -11,12 +11,12 @@ import psycopg
 from psycopg import errors
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.keyring import NO_KEYS, KeyRing
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.model import Attempt, Ending, RecordedEvent
 from oncekeeper.node.history.postgres import ATTEMPT, EVENT, TIME, Connection, lock, storable
 from oncekeeper.node.history.sealed_texts import SealedTexts
 from oncekeeper.node.history.sqlite import short_runs
-from oncekeeper.times import wall_ms
 
 KEYS_MAX = 1000  # of one row
 DAY_MS = 86_400_000

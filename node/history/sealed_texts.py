@@ -1,4 +1,5 @@
-"""Encrypts what is in the history of people's data: results, texts of errors, and reasons (oncekeeper/keyring.py).
+"""Encrypts what is in the history of people's data: results, texts of errors, and reasons
+(oncekeeper/encryption/keyring.py).
 
 An encrypted text is a text again, in base64 behind ``PREFIX``, because PostgreSQL's columns take nothing else.
 """
@@ -9,8 +10,8 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing, is_sealed
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import NO_KEYS, KeyMissing, KeyRing, is_sealed
 
 PREFIX = "encrypted:"
 HEAD_CHARS = len(PREFIX) + 12

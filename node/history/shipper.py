@@ -23,14 +23,14 @@ import msgspec
 import psycopg
 from psycopg import errors
 
+from oncekeeper.encryption.aes_gcm import shared_ring
+from oncekeeper.encryption.key_source import Source
+from oncekeeper.encryption.keyring import NO_KEYS
 from oncekeeper.errors import LogUnusable
-from oncekeeper.key_source import Source
-from oncekeeper.keyring import NO_KEYS
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history import postgres, postgres_copy
 from oncekeeper.node.history.model import HistoryAway
 from oncekeeper.node.history.sqlite import ROW_MAX, HistoryFile, HistoryUnusable
-from oncekeeper.sealing import shared_ring
-from oncekeeper.times import wall_ms
 
 LOOK_S = 0.5
 RETRY_S = 2.0

@@ -10,9 +10,9 @@ from asyncio.subprocess import PIPE, Process
 
 import msgspec
 
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.shipper import LAST_ROWS_S, ShipperConfig, State
 from oncekeeper.node.history.store import Records
-from oncekeeper.times import wall_ms
 
 RESTART_S = 1.0
 

@@ -25,10 +25,9 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.causes import Cause
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -42,6 +41,7 @@ from oncekeeper.node.history.model import (
     TaskOutput,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, SealedTexts, heads
+from oncekeeper.worker.causes import Cause
 
 _log = logging.getLogger("oncekeeper.records")
 

@@ -25,7 +25,8 @@ from pathlib import Path
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.keyring import NO_KEYS, KeyRing
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
@@ -38,7 +39,6 @@ from oncekeeper.node.history.model import (
     page_of,
 )
 from oncekeeper.node.history.sqlite import ROW_MAX, HistoryFile, HistoryUnusable, begin_anew, is_damage
-from oncekeeper.times import wall_ms
 
 FLUSH_MS = 100
 RETRY_MS = 1000

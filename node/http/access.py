@@ -8,11 +8,11 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeFacade, fresh
 from oncekeeper.node.http.requests import ROLE, WHO, ActBody, EpochMs, when
 from oncekeeper.node.http.schedules import DeleteQuery
 from oncekeeper.node.operations.access import give_access, take_access
-from oncekeeper.times import wall_ms
 
 Role = Literal["metrics", "submit", "pull", "view", "operate", "deploy", "admin"]
 

@@ -10,11 +10,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeFacade, ask_all
 from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, TaskFilter
 from oncekeeper.node.http.requests import LocalQuery, when
 from oncekeeper.node.operations.lookup import is_dead_since
-from oncekeeper.times import wall_ms
 
 HOUR_MS = 3_600_000
 HOURS_MAX = 7 * 24

@@ -10,20 +10,20 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from oncekeeper.cutting import cut, quoted
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
-from oncekeeper.envelope import TTR_MS_MAX
 from oncekeeper.handlers import RESULT_BYTES_MAX
+from oncekeeper.message.envelope import TTR_MS_MAX
 from oncekeeper.node.api import ApiError, NodeFacade, Unavailable
 from oncekeeper.node.http.requests import read_id
 from oncekeeper.node.operations.cancel_and_retry import propose_one, spans_of
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import rule
-from oncekeeper.node.workers.messages import Mode
-from oncekeeper.node.workers.pulled import PULLED, PulledEnd, PulledTask
+from oncekeeper.node.pools.pulled import PULLED, PulledEnd, PulledTask
 from oncekeeper.raft.ledger.commands import Extend, Outcome, Verdict
 from oncekeeper.retries import AFTER_MS_MAX
+from oncekeeper.text.cutting import cut, quoted
+from oncekeeper.worker.messages import Mode
 
 TASKS_MAX = 1000
 WAIT_MS_MAX = 60_000

@@ -10,16 +10,16 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import asdict, fields
 
-from oncekeeper.limits import rate_text
+from oncekeeper.declarations.limits import rate_text
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, PeerUnreachable, ask_all, fresh, tell_all
 from oncekeeper.node.http.requests import ActBody, LocalQuery, Text
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.queue_limits import WantedLimit, as_declared, known_queues, put_limit
-from oncekeeper.node.workers.messages import HandlerInfo, HandlerTimes
 from oncekeeper.raft.ledger.commands import PutQueue
 from oncekeeper.raft.ledger.limits import Limit
-from oncekeeper.times import wall_ms
+from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 
 PEER_MS = 5_000
 

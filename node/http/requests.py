@@ -17,12 +17,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, inspect
 
-from oncekeeper.cutting import QUOTED_CHARS, cut, quoted
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
-from oncekeeper.envelope import NAME, UNDECODABLE, explain, parse_time, time_text
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.envelope import NAME, UNDECODABLE, explain, parse_time, time_text
 from oncekeeper.node.api import ApiError, NodeFacade
 from oncekeeper.node.operations.submit import IdBlocks
+from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted
 
 S = TypeVar("S", bound=msgspec.Struct)
 Handler = Callable[..., Awaitable[Any]]
@@ -91,7 +91,8 @@ class Route(NamedTuple):
     name: str
     handler: Handler
     may: str
-    """What a token must allow: one of these words (oncekeeper/cluster.py). Empty: only the cluster's."""
+    """What a token must allow: one of these words (oncekeeper/connection/discovery.py). Empty: only the
+    cluster's."""
     errors: tuple[int, ...] = ()
     accepts: tuple[Any, ...] = ()
     """The types of a body that the handler reads itself."""

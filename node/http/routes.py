@@ -6,8 +6,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from oncekeeper.cluster import ROLES
-from oncekeeper.envelope import WireMessage
+from oncekeeper.connection.discovery import ROLES
+from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.api import NodeFacade
 from oncekeeper.node.http import (
     access,

@@ -27,10 +27,11 @@ from aiohttp import web
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import TaskBatch, decode_task
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, has_no_time
 from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog, bytes_of
+from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
@@ -64,7 +65,6 @@ from oncekeeper.node.operations.lookup import (
     true_due_ms,
 )
 from oncekeeper.raft.ledger.commands import Outcome
-from oncekeeper.times import wall_ms
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase

@@ -20,10 +20,10 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from oncekeeper.cluster import ROLES, role_token
-from oncekeeper.cutting import cut, quoted
+from oncekeeper.connection.discovery import ROLES, role_token
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, Unavailable
 from oncekeeper.node.cluster.addresses import Address, ConfigError, is_loopback
 from oncekeeper.node.cluster.bundles import RefusedCode
@@ -43,7 +43,7 @@ from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
-from oncekeeper.times import wall_ms
+from oncekeeper.text.cutting import cut, quoted
 
 ERROR_CHARS_MAX = 10_000
 

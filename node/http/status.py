@@ -37,6 +37,7 @@ from msgspec.structs import asdict, fields
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import delays_of
 from oncekeeper.log.port import LogByQueue, TaskLog
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
     LocalStatus,
     NodeFacade,
@@ -54,7 +55,6 @@ from oncekeeper.node.operations.clocks import clock_notes
 from oncekeeper.node.operations.disks import status_with_disks
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.telemetry.stall import Stall, by_cause
-from oncekeeper.times import wall_ms
 
 BUILD = installed_build()
 """That of this process. The files on disk change when the next release is installed."""

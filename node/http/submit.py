@@ -14,8 +14,9 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from oncekeeper.cutting import cut
-from oncekeeper.envelope import (
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.port import KeyedLog
+from oncekeeper.message.envelope import (
     ENQUEUED,
     THENS,
     UNDECODABLE,
@@ -26,14 +27,13 @@ from oncekeeper.envelope import (
     explain,
     validate_message,
 )
-from oncekeeper.errors import InvalidTask
-from oncekeeper.log.port import KeyedLog
+from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade
 from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
 from oncekeeper.node.operations.submit import IDS_MAX, allocate, submit, wrong_field
-from oncekeeper.text_files import why_no_json
-from oncekeeper.times import DUE_MS_MAX, DUE_RULE, wall_ms
-from oncekeeper.together import NOT_TOGETHER
+from oncekeeper.submits.together import NOT_TOGETHER
+from oncekeeper.text.cutting import cut
+from oncekeeper.text.text_files import why_no_json
 
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft

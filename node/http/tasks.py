@@ -13,7 +13,6 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.cutting import cut_bytes
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import NodeFacade, ask_all
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, OutputLine, RecordedEvent
@@ -22,6 +21,7 @@ from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.lookup import History, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
+from oncekeeper.text.cutting import cut_bytes
 
 WAIT_MS_MAX = 60_000
 PARTITIONS_MAX = 4096

@@ -6,7 +6,8 @@ queue, or for a person. When it goes on, it needs
 - from the ledger: how the tasks before it have ended (``after``). An id that it does not know proves nothing,
   so the task would wait for ever;
 - from the log: their results;
-- from the log, if it has run before: the records of what its handler has submitted (oncekeeper/owned_records.py).
+- from the log, if it has run before: the records of what its handler has submitted
+(oncekeeper/submits/owned_records.py).
   Without them these tasks would be lost, or submitted twice.
 
 So the leader goes through all tasks that wait, four times a day, and renews what is getting old. It only repeats
@@ -25,7 +26,6 @@ from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, united
-from oncekeeper.envelope import TaskBatch, decode_task
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import (
@@ -39,12 +39,13 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
+from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.ports import LogPart
-from oncekeeper.owned_records import record_ids
 from oncekeeper.raft.ledger.commands import Command, Outcome, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
+from oncekeeper.submits.owned_records import record_ids
 
 _log = logging.getLogger("oncekeeper.node")
 

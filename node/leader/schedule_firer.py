@@ -32,10 +32,9 @@ from typing import Any, Final
 from attrs import define, field
 
 from oncekeeper.dedup.ids import Ids, keyed_id
-from oncekeeper.envelope import TaskBatch, time_text
 from oncekeeper.errors import InvalidSchedule, LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
-from oncekeeper.node.workers.messages import HandlerInfo
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Command,
@@ -50,6 +49,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import Firing, Schedule
 from oncekeeper.schedules import Timing, parse
+from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.schedules")
 

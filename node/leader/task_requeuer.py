@@ -24,10 +24,10 @@ from functools import partial
 from attrs import define
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, ids_of
-from oncekeeper.envelope import ENQUEUED, TaskBatch, decode_task
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import KeyMissing
 from oncekeeper.log.port import LOADED_AT_ONCE, PAGE_BYTES, ParkedTask, TaskLog
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
 from oncekeeper.node.effects.retry import PatientLog
 from oncekeeper.raft.ledger.ledger import Ledger
 

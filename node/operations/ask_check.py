@@ -13,13 +13,13 @@ import asyncio
 from collections.abc import Mapping
 
 from oncekeeper.dedup.ids import TaskId, ids_of, key_places
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeFacade, Unavailable, fresh
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
-from oncekeeper.node.workers.messages import Ended, Mode, Work
 from oncekeeper.raft.ledger.commands import Verdict
 from oncekeeper.raft.ledger.ledger import TaskState
+from oncekeeper.worker.messages import Ended, Mode, Work
 
 ANSWER_S = 8.0  # clients wait for ten seconds
 VERDICTS = {Ended.TRUE: Verdict.EXECUTED, Ended.FALSE: Verdict.NOT_EXECUTED}

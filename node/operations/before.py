@@ -9,8 +9,8 @@ from functools import partial
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, run_texts
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeFacade, fresh
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.operations.delayed_tasks import places_of

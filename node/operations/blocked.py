@@ -12,7 +12,6 @@ from itertools import groupby
 from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
     WHEN_RESUMED_MS,
@@ -22,6 +21,7 @@ from oncekeeper.log.delay_port import (
     when_executed,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.operations.lookup import state_in_log

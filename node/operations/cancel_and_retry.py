@@ -28,10 +28,11 @@ import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
-from oncekeeper.envelope import TaskBatch, decode_task, encode_task
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.delay_port import LogPosition, store_of
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
     ApiError,
     LedgerAndLog,
@@ -46,7 +47,6 @@ from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
-from oncekeeper.times import wall_ms
 
 PROPOSE_MS = 5000
 AT_ONCE = 50  # tasks to look up in the log at a time

@@ -10,16 +10,16 @@ import msgspec
 
 from oncekeeper import schedules
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import Message, check_body, check_options
+from oncekeeper.encryption.keyring import KeyMissing, keys_in
 from oncekeeper.errors import InvalidSchedule, InvalidTask
-from oncekeeper.keyring import KeyMissing, keys_in
+from oncekeeper.message.envelope import Message, check_body, check_options
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.submit import IdBlocks, check_messages, submit
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import Schedule
-from oncekeeper.times import wall_ms
 
 BY_HAND = "hand"
 """The owner of a schedule that people put. The application owns those that it declares

@@ -11,7 +11,6 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, parse_id
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
@@ -21,6 +20,7 @@ from oncekeeper.log.delay_port import (
     has_no_time,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, Undecodable
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.history.model import NoCursor
 
 CURSOR = "due."

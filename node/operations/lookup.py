@@ -14,11 +14,12 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, run_texts
-from oncekeeper.envelope import TaskBatch, decode_task
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.generation import generations_of
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, ResultLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, ask_all, fresh
 from oncekeeper.node.coordinator.coordinator import EXPIRED
 from oncekeeper.node.coordinator.dependents import look_before
@@ -29,7 +30,6 @@ from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
-from oncekeeper.times import wall_ms
 
 # The ledger may know that a task is executed a moment before the node that ran it has written its history. So the
 # result is asked for again after each of these pauses.

@@ -11,17 +11,17 @@ import time
 from typing import Any
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.delay_port import delays_of
 from oncekeeper.log.port import TaskLog
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LocalStatus, NodeFacade
 from oncekeeper.node.operations.disks import disks
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.served_queues import unserved_queues
+from oncekeeper.node.pools.events import KILLED_FOR, HandlerStats, Histogram
 from oncekeeper.node.telemetry.metrics import Found
 from oncekeeper.node.telemetry.stall import CAUSES
-from oncekeeper.node.workers.events import KILLED_FOR, HandlerStats, Histogram
-from oncekeeper.node.workers.process import rss_bytes
-from oncekeeper.times import wall_ms
 
 ENDINGS = ("done", "retry", "dead", "doubt")
 """These series exist from the start for each handler. Otherwise Prometheus would not see the first one as an

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.limits import COUNT_MAX, WEIGHT_MAX, parse_rate, whole
+from oncekeeper.declarations.limits import COUNT_MAX, WEIGHT_MAX, parse_rate, whole
 from oncekeeper.node.api import ApiError, NodeFacade, fresh
 from oncekeeper.node.coordinator.limit_gate import LIMITED_SINCE, declared_limits, too_many_reserved
 from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one

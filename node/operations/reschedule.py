@@ -37,7 +37,6 @@ import msgspec
 from attrs import define
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.envelope import ENQUEUED
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import (
     ENQUEUE,
@@ -50,13 +49,14 @@ from oncekeeper.log.delay_port import (
     store_of,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
+from oncekeeper.message.envelope import ENQUEUED
+from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.times import DUE_MS_MAX, DUE_RULE, wall_ms
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from typing import cast
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.port import OnceLog, ResultLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
 from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, outcomes_of, propose_all
-from oncekeeper.owned_records import mark_of, noted, submitted_at
 from oncekeeper.raft.ledger.commands import Outcome, Rule, Verdict
-from oncekeeper.times import wall_ms
+from oncekeeper.submits.owned_records import mark_of, noted, submitted_at
 
 RULED = "ruled"
 LOST_AGAIN = "lost again"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 
 from oncekeeper.node.api import NodeFacade
-from oncekeeper.node.workers.messages import HandlerInfo
+from oncekeeper.worker.messages import HandlerInfo
 
 
 def declared_queues(handlers: Mapping[str, HandlerInfo]) -> set[str]:

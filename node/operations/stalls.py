@@ -37,10 +37,10 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionV
 from oncekeeper.node.coordinator.slices import State, TaskSlice
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.operations.why import limit_in_the_way
+from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
-from oncekeeper.node.workers.events import AtWork
-from oncekeeper.outbox_look import OutboxLook
+from oncekeeper.sql.outbox_look import OutboxLook
 
 _log = logging.getLogger("oncekeeper.node")
 

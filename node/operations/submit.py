@@ -18,14 +18,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from oncekeeper.cutting import listed
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
-from oncekeeper.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
 from oncekeeper.errors import KeyConflict
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
+from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
-from oncekeeper.times import wall_ms
+from oncekeeper.text.cutting import listed
 
 BLOCK_IDS = 4096
 PROPOSE_MS = 5000

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from oncekeeper.cutting import cut
+from oncekeeper.declarations.limits import rate_text
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import TaskBatch, time_text
-from oncekeeper.limits import rate_text
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.coordinator.coordinator import EXPIRED
 from oncekeeper.node.coordinator.slices import State
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
+from oncekeeper.text.cutting import cut
 
 if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress

@@ -19,10 +19,10 @@ from attrs import define, field
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend
 from oncekeeper.node.cluster.config import NodeConfig
+from oncekeeper.node.pools.events import PoolEvent, WorkerFailed, WorkerStarted
+from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import LogPart
 from oncekeeper.node.session.session import SessionKeeper
-from oncekeeper.node.workers.events import PoolEvent, WorkerFailed, WorkerStarted
-from oncekeeper.node.workers.pools import WorkerPools
 from oncekeeper.raft.ledger.ledger import Ledger
 
 _log = logging.getLogger("oncekeeper.node")

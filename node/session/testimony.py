@@ -1,6 +1,6 @@
 """After a restart: tells the ledger what the old work journals prove about the claims of this node's former lives.
 
-The journals of each life (node/workers/evidence.py) name claims and how far they came. If the journals are
+The journals of each life (node/pools/evidence.py) name claims and how far they came. If the journals are
 complete, a claim that they do not name was never handed to a worker. If they are not complete, nobody knows whether
 it has started. The node says so, because then the handler's check can begin at once instead of waiting
 for a testimony that cannot come.
@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import SuspectRun
-from oncekeeper.node.workers.evidence import Evidence
+from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.raft.ledger.commands import Fact, Testify, Testimony
 from oncekeeper.raft.ledger.versions import OLDER_FACTS
 

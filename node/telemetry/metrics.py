@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.workers.events import Histogram
+from oncekeeper.node.pools.events import Histogram
 
 PREFIX = "oncekeeper_"
 QUEUES_MAX = 100

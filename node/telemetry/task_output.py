@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
-from oncekeeper.node.workers.python.output import Line
+from oncekeeper.worker.output import Line
 
 FIRST_BYTES, LAST_BYTES = 16 * 1024, 16 * 1024  # of one attempt
 BYTES_MAX = 8 << 20

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
-from oncekeeper.arguments import encode_json
 from oncekeeper.context import CurrentTask, current_task
-from oncekeeper.envelope import BODY_BYTES_MAX, UNDECODABLE
+from oncekeeper.conversion.arguments import encode_json
+from oncekeeper.conversion.parameters import signature_of
 from oncekeeper.errors import InvalidHandler, OncekeeperError
-from oncekeeper.parameters import signature_of
+from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
 
 if TYPE_CHECKING:
     from oncekeeper.handlers import Handler

@@ -30,8 +30,8 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import ENQUEUED, THENS, TaskBatch
 from oncekeeper.log.port import PAGE_BYTES, Appended, Fetched, Undecodable, bytes_of
+from oncekeeper.message.envelope import ENQUEUED, THENS, TaskBatch
 
 WAYS = THENS
 RUN, ENQUEUE = WAYS

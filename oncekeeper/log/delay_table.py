@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Protocol
 
-from oncekeeper.envelope import BATCH_TASKS_MAX
 from oncekeeper.log.delay_port import WAYS, Delayed, LogPosition, after_in, has_no_time
+from oncekeeper.message.envelope import BATCH_TASKS_MAX
 
 SHIFT = 44
 """A place is ``partition << SHIFT | offset``."""

@@ -14,9 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.formats import too_new
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.reach import Reach
+from oncekeeper.message.formats import too_new
 
 FORMAT: Final = 1
 

@@ -7,10 +7,10 @@ from decimal import Decimal
 
 import msgspec
 
-from oncekeeper.cutting import cut_bytes
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.envelope import UNDECODABLE, TaskBatch
 from oncekeeper.errors import KeyConflict
+from oncekeeper.message.envelope import UNDECODABLE, TaskBatch
+from oncekeeper.text.cutting import cut_bytes
 
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode  # floats would take two amounts of money for one
 

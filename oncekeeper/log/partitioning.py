@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from oncekeeper.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 
 ROW_BYTES_MAX = 1024 * 1024
 """A row with several tasks is divided until its bodies fit into this size, because rows are read and written as a

@@ -12,11 +12,11 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
+from oncekeeper.encryption.key_source import Source
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.key_source import Source
-from oncekeeper.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.port import TaskLog
-from oncekeeper.postgres import is_postgres
+from oncekeeper.log.postgresql.urls import is_postgres
 
 _BUILT_IN = {
     "embedded": "oncekeeper.log.embedded.plugin",
@@ -42,7 +42,8 @@ class LogAddress(msgspec.Struct, frozen=True, kw_only=True):
     index_dir: Path | None = None
     """Directory for the indexes that a node makes of the log; None: in memory."""
     encryption_keys: str = ""
-    """Where the keys come from that encrypt tasks (oncekeeper/keyring.py); empty: nothing is encrypted."""
+    """Where the keys come from that encrypt tasks (oncekeeper/encryption/keyring.py); empty: nothing is
+    encrypted."""
     queues: frozenset[str] = frozenset()
     """The queues from which the node takes tasks; empty: all."""
 
@@ -110,7 +111,7 @@ def ring_of(place: LogAddress) -> KeyRing:
     """Returns the key ring of a cluster. A process has only one of each source. Raises LogUnusable."""
     if (source := source_of(place)) is None:
         return NO_KEYS
-    from oncekeeper.sealing import shared_ring  # slow to import
+    from oncekeeper.encryption.aes_gcm import shared_ring  # slow to import
 
     return shared_ring(source)
 

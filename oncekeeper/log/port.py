@@ -13,8 +13,8 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
+from oncekeeper.message.envelope import TaskBatch
 
 READ_ITEMS_MAX = 512
 """The most batches that one read returns. A batch of one task takes as long as a large one. If a node took
@@ -224,7 +224,7 @@ class AgingLog(ResultLog, Protocol):
 
 @runtime_checkable
 class SealingLog(Protocol):
-    """A log that can encrypt what it stores (oncekeeper/keyring.py)."""
+    """A log that can encrypt what it stores (oncekeeper/encryption/keyring.py)."""
 
     def heads(self) -> Iterator[bytes]:
         """Yields the first bytes of each text in the log. They name the key that the text needs."""
@@ -296,7 +296,7 @@ class TaskLog(Protocol):
         ...
 
     def find_parked(self, ids: Ids) -> list[ParkedTask]:
-        """Returns these tasks, as far as they are parked. Raises KeyMissing (oncekeeper/keyring.py)."""
+        """Returns these tasks, as far as they are parked. Raises KeyMissing (oncekeeper/encryption/keyring.py)."""
         ...
 
     def drop_parked(self, tasks: Sequence[ParkedTask]) -> None:

@@ -1,4 +1,5 @@
-"""Seals parked tasks and kept results (oncekeeper/keyring.py). A log stores them in the place of the original ones.
+"""Seals parked tasks and kept results (oncekeeper/encryption/keyring.py). A log stores them in the place of the
+original ones.
 
 The reason is sealed, too, because it often is the text of an error. So a sealed task has no reason of its own. That
 tells it from a message that was sealed when it was read, could not be decoded, and was parked as it is.
@@ -11,8 +12,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from oncekeeper.dedup.ids import id_text
+from oncekeeper.encryption.keyring import KeyMissing, KeyRing, is_sealed
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import KeyMissing, KeyRing, is_sealed
 from oncekeeper.log.port import ParkedTask, TaskResult
 
 

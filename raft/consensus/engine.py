@@ -3,7 +3,7 @@
 What PySyncObj does correctly, we leave to it: it starts elections, counts votes, votes only for candidates with a
 log that is at least as complete as its own, follows the commit rule of figure 8 of the Raft paper, and lets a new
 leader append a no-op. We replace everything else. Where the reason is a defect of PySyncObj, a comment there says
-what it does wrong, and tests/unit/test_defect_rows.py shows that the engine does not.
+what it does wrong, and tests/unit/raft/test_pysyncobj_defects.py shows that the engine does not.
 
 The host owns the event loop. It calls ``receive``, ``connected`` and ``disconnected`` when these things happen,
 ``step`` soon after the engine has called ``Host.wake``, and ``step`` again at the time ``deadline``. No call waits.

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from oncekeeper.systems import IS_LINUX, sync, sync_data
+from oncekeeper.host.systems import IS_LINUX, sync, sync_data
 
 
 class File(Protocol):

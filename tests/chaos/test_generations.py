@@ -19,11 +19,11 @@ from oncekeeper.chaos.simulation.generations import (
     run_survivor,
 )
 from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, several
+from oncekeeper.node.recovery.restored import Recovery
 from oncekeeper.node.session import reach
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.reach import ReachKeeper
-from oncekeeper.node.session.restored import Recovery
 
 ALL_EMPTY, ALL_OLDER = Disaster((EMPTY,) * 3, KEPT), Disaster((OLDER,) * 3, KEPT)
 CUT_OFF = Disaster((OLDER,) * 3, KEPT, runs_on=True)

@@ -21,7 +21,7 @@ from oncekeeper.node.cluster.supervisor import child_environment
 from tests.support.ctrl_c import listen_to_ctrl_c
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMAND = [sys.executable, "-P", "-c", "from oncekeeper.node.cli import main; main()", "chaos"]
+COMMAND = [sys.executable, "-P", "-c", "from oncekeeper.cli import main; main()", "chaos"]
 
 
 def chaos(folder: Path, *arguments: str, env: dict[str, str] | None = None) -> tuple[int, dict[str, Any]]:

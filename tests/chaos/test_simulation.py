@@ -19,7 +19,7 @@ from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.chaos.simulation.runner import find_plant, run_one
 from oncekeeper.chaos.simulation.simulated_cluster import run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, Options
-from oncekeeper.node.cli.program import run
+from oncekeeper.cli.program import run
 from oncekeeper.node.effects.performer import Performing
 
 ROOT = Path(__file__).resolve().parents[2]

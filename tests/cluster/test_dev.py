@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.node.cli.dev import MARK
+from oncekeeper.cli.dev import MARK
 from oncekeeper.node.cluster.supervisor import child_environment
 from tests.support.cli_shop import APP, command, oncekeeper, show_task, until, write_app
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.cli.members import announce, make_files, new_address
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.node.cli.members import announce, make_files, new_address
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.real_cluster import RealCluster, eventually

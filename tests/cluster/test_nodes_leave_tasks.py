@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.cli.starting import wait_ready
+from oncekeeper.cli.starting import wait_ready
 from tests.support.real_cluster import RealCluster
 from tests.support.served_queues import nodes_serve_their_queues
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.console.store import Note, Store, View
 from oncekeeper.node.cluster.supervisor import child_environment
-from oncekeeper.node.console.store import Note, Store, View
 from tests.support.cli_shop import command, oncekeeper, show_task, until, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
 

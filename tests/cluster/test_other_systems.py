@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from oncekeeper.cluster import http_token
+from oncekeeper.connection.discovery import http_token
 from oncekeeper.node.cluster.directory import open_cluster, read_secret
 from tests.support.cli_shop import command, oncekeeper, until
 from tests.support.other_systems import MACOS, WINDOWS, environment_of
@@ -185,7 +185,7 @@ def test_dev_on_macos_serves_windows_follows_a_change_and_survives_a_killed_work
     }
     by_http = """
 from oncekeeper import *
-from oncekeeper.node.cli.program import run
+from oncekeeper.cli.program import run
 import shop
 print(shop.greet.submit("ana").result(60), run(["submit", "shop.fork"]))
 """
@@ -255,8 +255,8 @@ def test_journals_are_evidence_only_if_the_system_names_its_boot(tmp_path, sysct
     (tmp_path / "7").mkdir()
     imports = """
 from pathlib import Path
-from oncekeeper.node.workers.evidence import read_testimony, write_manifest
-from oncekeeper.node.workers.work_journal import Journal, read_boot_id
+from oncekeeper.node.pools.evidence import read_testimony, write_manifest
+from oncekeeper.worker.work_journal import Journal, read_boot_id
 """
     write = "Journal(Path('7/io'), 7, read_boot_id()); write_manifest(Path('7'), 7, read_boot_id(), ('io',))"
     machine.python(imports + write)
@@ -282,7 +282,7 @@ def test_the_fixtures_of_the_pytest_plugin_work(tmp_path: Path, system: str) -> 
 def test_each_command_is_there_or_says_in_one_sentence_that_it_needs_linux(tmp_path, system) -> None:
     machine = Machine(system, tmp_path)
     each_command = """
-from oncekeeper.node.cli.program import COMMANDS, run
+from oncekeeper.cli.program import COMMANDS, run
 assert run(["--help"]) == 0
 print("refused:", *(name for name in COMMANDS if run([name, "--help"])))
 """

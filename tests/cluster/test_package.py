@@ -20,7 +20,9 @@ ROOT = Path(__file__).resolve().parents[2]
 NOT_COPIED = shutil.ignore_patterns(
     ".*", "build", "dist", "*.egg-info", "__pycache__", "node_modules", "oncekeeper-*"
 )
-OUR_FOLDERS = ("chaos", "dedup", "node", "raft", "tests")
+LINKED = ("chaos", "cli", "console", "dedup", "node", "raft", "worker")
+# setup.py makes these:
+FORWARDERS = ("former/", "node/workers/", "api.py", "includes.py", "times.py")
 
 # The user's folders `chaos` and `raft` have no __init__.py. Python takes any folder with one before them, wherever
 # it stands on the import path.
@@ -59,7 +61,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """
     copy = tmp_path_factory.mktemp("copy") / "oncekeeper"
     shutil.copytree(ROOT, copy, symlinks=True, ignore=NOT_COPIED)
-    for folder in OUR_FOLDERS[:4]:
+    for folder in LINKED:
         link = copy / "oncekeeper" / folder
         target = str(link.readlink())
         link.unlink()
@@ -73,11 +75,12 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 def test_the_wheel_has_one_top_level_package_and_no_file_twice(packages: dict[str, Path]) -> None:
     names = [name for name in zipfile.ZipFile(packages["wheel"]).namelist() if ".dist-info/" not in name]
-    names = [name for name in names if not name.startswith("oncekeeper/former/")]
+    names = [name for name in names if not name.removeprefix("oncekeeper/").startswith(FORWARDERS)]
     assert {name.split("/")[0] for name in names} == {"oncekeeper", "oncekeeper-former.pth"}
-    source = [path for folder in ("oncekeeper", *OUR_FOLDERS[:4]) for path in (ROOT / folder).rglob("*.py")]
+    source = [path for folder in ("oncekeeper", *LINKED) for path in (ROOT / folder).rglob("*.py")]
     ours = {path.resolve() for path in source}
     assert len([name for name in names if name.endswith(".py")]) == len(ours)
+    assert "oncekeeper/console/static/index.html" in names
 
 
 @pytest.mark.parametrize(
@@ -105,6 +108,21 @@ def test_a_project_with_modules_of_the_same_names_runs_with_its_own(
     finally:
         _run([command, "cluster", "down"], project)
     assert "1 passed" in _run([python, "-m", "pytest", "-q", "-p", "no:cacheprovider"], project)
+
+
+def test_the_modules_that_running_programs_of_an_earlier_build_need_are_still_there(tmp_path, packages):
+    python = _empty_environment(tmp_path / "env", packages["wheel"])
+    program = """
+from oncekeeper.api import ApiClient
+from oncekeeper.includes import forgotten, import_trace
+from oncekeeper.node.cli import main as command
+from oncekeeper.node.workers.python.main import main as work
+from oncekeeper.node.workers.python.trial import main as try_code
+from oncekeeper.node.workers.reaper import fork_worker
+from oncekeeper.times import duration_ms
+print(*(each.__module__.removeprefix("oncekeeper.") for each in (command, work, try_code, fork_worker)))
+"""
+    assert _run([python, "-c", program], tmp_path) == "cli worker.main node.code.trial worker.reaper\n"
 
 
 def test_the_modules_of_the_first_release_work_with_a_warning(tmp_path, packages):
@@ -135,7 +153,7 @@ def test_make_puts_our_package_and_nothing_else_on_the_import_path(tmp_path: Pat
     look = f"""
 from importlib.machinery import PathFinder
 from oncekeeper.node.cluster.supervisor import child_environment
-print([name for name in {("oncekeeper", *OUR_FOLDERS[:4])} if PathFinder.find_spec(name)])
+print([name for name in {("oncekeeper", *LINKED)} if PathFinder.find_spec(name)])
 print(child_environment().get("PYTHONPATH"))
 """
     assert _run([sys.executable, "-c", look], tmp_path) == "['oncekeeper']\nNone\n"

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
-from oncekeeper.key_source import id_of_key
-from oncekeeper.node.cli.connection import connect_directory
-from oncekeeper.node.cli.output import CliError
+from oncekeeper.encryption.key_source import id_of_key
 from oncekeeper.node.cluster.addresses import Address
 from tests.support.pods import SESSION_MS, Pods
 from tests.support.postgres import PostgresServer, running_server

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from oncekeeper.client import Client
-from oncekeeper.cluster import http_token
+from oncekeeper.connection.discovery import http_token
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.cluster.directory import free_ports, read_secret
 from oncekeeper.node.cluster.supervisor import child_environment

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from oncekeeper.node.cli.starting import bring_down
+from oncekeeper.cli.starting import bring_down
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import lock_holder

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.cli.connection import connect_directory
-from oncekeeper.node.cli.program import run
+from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.program import run
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.tls import load_tls

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.toxiproxy import DOWN, UP, Proxy, Toxiproxy
-from oncekeeper.node.cli.output import CliError
+from oncekeeper.cli.output import CliError
 from tests.support.postgres import running_server
 from tests.support.real_cluster import APP_DIR, eventually
 from tests.support.real_postgres import PostgresCluster
 from tests.support.served_cluster import Load
 
-pytestmark = pytest.mark.nightly  # tests/unit/test_fitness.py has the rule
+pytestmark = pytest.mark.nightly  # tests/unit/node/session/test_fitness.py has the rule
 
 
 @pytest.fixture(scope="module")

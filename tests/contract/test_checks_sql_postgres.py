@@ -26,9 +26,9 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.chaos.testing.children import Notes, run_in_child
 from oncekeeper.context import CurrentTask
 from oncekeeper.handlers import Handler
-from oncekeeper.node.workers.messages import Ended
-from oncekeeper.node.workers.python.failures import ended_by
-from oncekeeper.node.workers.python.handlers import calls_of
+from oncekeeper.worker.failures import ended_by
+from oncekeeper.worker.handlers import calls_of
+from oncekeeper.worker.messages import Ended
 from tests.support.postgres import CommitProxy, end_connection, not_as_guest, running_postgres
 
 SCHEMA = """

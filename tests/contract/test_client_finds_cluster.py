@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import Client, NoCluster
-from oncekeeper.cluster import find_cluster
+from oncekeeper.connection.discovery import find_cluster
 from tests.support.log_cluster import data_directory
 
 

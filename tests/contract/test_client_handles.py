@@ -86,7 +86,7 @@ def test_a_result_is_waited_for(start: Start, token: None) -> None:
 def test_a_handler_that_waits_long_for_another_task_without_a_timeout_is_warned(
     start: Start, token: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("oncekeeper.questions._QUIET_S", 0.0)
+    monkeypatch.setattr("oncekeeper.connection.queries._QUIET_S", 0.0)
     waiting, done = (200, {"state": "waiting"}), (200, {"state": "executed", "result": 5})
     route, _ = answering(waiting, waiting, done, waiting, done, waiting, done)
     handle = Client(start(route).url).handle(7)

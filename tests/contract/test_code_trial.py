@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.python import trial
-from oncekeeper.node.workers.python.trial import try_code
+from oncekeeper.node.code import trial
+from oncekeeper.node.code.trial import try_code
 
 APP = """
 print("applications may print")

@@ -11,10 +11,10 @@ import pytest
 from aiohttp import CookieJar
 from aiohttp.test_utils import TestClient, TestServer
 
-from oncekeeper.node.console import keys
-from oncekeeper.node.console.access import Person, Signer
-from oncekeeper.node.console.nodes import Nodes
-from oncekeeper.node.console.server import ACTS, READS, Console
+from oncekeeper.console import keys
+from oncekeeper.console.access import Person, Signer
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.server import ACTS, READS, Console
 from tests.support.cli_server import Asked, FakeNode, serving
 
 TOKEN = "a" * 64

@@ -15,11 +15,11 @@ import pytest
 from aiohttp import CookieJar
 from aiohttp.test_utils import TestClient, TestServer
 
-from oncekeeper.node.console import store
-from oncekeeper.node.console.access import Person, Signer
-from oncekeeper.node.console.bulk import PIECE
-from oncekeeper.node.console.nodes import Nodes
-from oncekeeper.node.console.server import Console
+from oncekeeper.console import store
+from oncekeeper.console.access import Person, Signer
+from oncekeeper.console.bulk import PIECE
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.server import Console
 from tests.contract.test_console import ANSWERS, TOKEN, Browser, post, sign_in
 from tests.support.cli_server import Asked, serving
 from tests.support.key_files import ONE, TWO, key_ring
@@ -191,8 +191,8 @@ async def test_a_search_that_the_nodes_refuse_and_fields_that_are_none_are_named
 async def test_a_job_takes_no_more_tasks_than_it_can_hold_and_is_forgotten_after_a_week(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("oncekeeper.node.console.bulk.TASKS_MAX", PIECE)
-    monkeypatch.setattr("oncekeeper.node.console.bulk.KEEP_MS", -1)
+    monkeypatch.setattr("oncekeeper.console.bulk.TASKS_MAX", PIECE)
+    monkeypatch.setattr("oncekeeper.console.bulk.KEEP_MS", -1)
     async with browsing(Cluster(PIECE + 1)) as browser:
         await post(browser, "/v1/bulk", RETRY)
         job = (await job_in(browser, 1, "ready"))["job"]

@@ -17,15 +17,15 @@ from aiohttp import ClientSession, CookieJar
 from aiohttp.test_utils import TestClient, TestServer
 from joserfc.jwk import ECKey, OctKey
 
-from oncekeeper.node.cli.console import running_link
+from oncekeeper.cli.console import running_link
+from oncekeeper.console import store
+from oncekeeper.console.access import Person, Signer
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.server import Console
+from oncekeeper.console.settings import BadSettings, SignIn, read_settings
+from oncekeeper.console.sign_in import Provider
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.supervisor import child_environment
-from oncekeeper.node.console import store
-from oncekeeper.node.console.access import Person, Signer
-from oncekeeper.node.console.nodes import Nodes
-from oncekeeper.node.console.server import Console
-from oncekeeper.node.console.settings import BadSettings, SignIn, read_settings
-from oncekeeper.node.console.sign_in import Provider
 from tests.support.cli_shop import command
 from tests.support.openid_provider import CLIENT, SECRET, OpenIdProvider, openid_provider
 

@@ -13,11 +13,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from oncekeeper.node.console import store, watcher, webhook
-from oncekeeper.node.console.access import Signer
-from oncekeeper.node.console.nodes import Nodes
-from oncekeeper.node.console.server import Console
-from oncekeeper.node.console.store import Store
+from oncekeeper.console import store, watcher, webhook
+from oncekeeper.console.access import Signer
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.server import Console
+from oncekeeper.console.store import Store
 from tests.support.cli_server import serving
 
 AWAY = "The nodes do not answer"

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.keyring import KeyMissing
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import RUN, Deferral, Delayed, LogPosition
 from oncekeeper.log.delay_table import SPAN_SHIFT, SPANS_NEAR
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import Fetched, Undecodable, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.effects.delay_store import OpenRows
 from tests.support.key_files import ONE, TWO, key_ring
 
@@ -218,7 +218,7 @@ def test_a_large_part_of_delayed_rows_does_not_hinder_retention_behind_it(
 WRITER = """
 import sys
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.log.delay_table import SPAN_SHIFT, SPANS_NEAR
 from oncekeeper.log.delay_port import RUN, Deferral, LogPosition
 from oncekeeper.log.embedded.log import open_log

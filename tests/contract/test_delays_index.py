@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import TaskBatch, encode_task
 from oncekeeper.log.delay_port import RUN, WAYS, Delayed
 from oncekeeper.log.kafka.delay_index import (
     END,
@@ -29,6 +28,7 @@ from oncekeeper.log.kafka.delay_index import (
     IndexUnusable,
 )
 from oncekeeper.log.port import Fetched, Undecodable
+from oncekeeper.message.envelope import TaskBatch, encode_task
 
 ROOT = Path(__file__).parents[2]
 NOW_MS = 1_800_000_000_000

@@ -13,7 +13,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from oncekeeper.cluster import find_cluster
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.log.plugins import ring_of
 from oncekeeper.node.cluster.containers import write_files
 from oncekeeper.node.cluster.settings import NodeConfig

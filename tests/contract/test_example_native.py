@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.events import Printed
-from oncekeeper.node.workers.messages import Ended, Mode
+from oncekeeper.node.pools.events import Printed
+from oncekeeper.worker.messages import Ended, Mode
 from tests.support.foreign_code import c_library, java_classes, rust_library
 from tests.support.worker_pool import bench, body, until
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, id_text, ids_of
-from oncekeeper.envelope import TaskBatch, encode_task
 from oncekeeper.log.delay_port import RUN, Deferral, store_of, when_executed
 from oncekeeper.log.port import ParkedTask
+from oncekeeper.message.envelope import TaskBatch, encode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
 from oncekeeper.node.coordinator.dependents import look_before

@@ -12,7 +12,7 @@ import pytest
 
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.messages import Ended, Mode, Work
+from oncekeeper.worker.messages import Ended, Mode, Work
 from tests.support import seeing_app
 from tests.support.worker_pool import bench, body
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from oncekeeper.causes import Cause
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
-from oncekeeper.key_source import Source, id_of_key
-from oncekeeper.keyring import NO_KEYS, KeyMissing
+from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.key_source import Source, id_of_key
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing
 from oncekeeper.node.history.model import (
     Attempt,
     Ending,
@@ -29,7 +29,7 @@ from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.shipper import Shipper, ShipperConfig
 from oncekeeper.node.history.sqlite import RUN_MAX
 from oncekeeper.node.history.store import Records
-from oncekeeper.sealing import SealingRing
+from oncekeeper.worker.causes import Cause
 from tests.support.key_files import ONE, TWO, write_keys
 from tests.support.postgres import running_postgres
 

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from oncekeeper import Client, ClusterUnreachable
-from oncekeeper.cluster import ROLES, role_token
+from oncekeeper.connection.discovery import ROLES, role_token
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import TaskResult

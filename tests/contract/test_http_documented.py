@@ -18,10 +18,10 @@ from aiohttp.test_utils import TestClient, TestServer
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from oncekeeper.cluster import ROLES, role_token
-from oncekeeper.node.console.access import Person, Signer
-from oncekeeper.node.console.nodes import Nodes
-from oncekeeper.node.console.server import ACTS, READS, Console
+from oncekeeper.connection.discovery import ROLES, role_token
+from oncekeeper.console.access import Person, Signer
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.server import ACTS, READS, Console
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import PRINTABLE
 from oncekeeper.node.http.routes import ROUTES

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from oncekeeper.causes import Cause
-from oncekeeper.envelope import encode_task
 from oncekeeper.log.port import ParkedTask
+from oncekeeper.message.envelope import encode_task
 from oncekeeper.node.history.model import Attempt, CauseHour, Ending
 from oncekeeper.node.http.errors import HOUR_MS, DeadOfCause, LocalCauses
 from oncekeeper.raft.ledger.commands import Result
+from oncekeeper.worker.causes import Cause
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}

@@ -9,11 +9,9 @@ import pytest
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import encode_task
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
+from oncekeeper.message.envelope import encode_task
 from oncekeeper.node.api import PartitionStatus
-from oncekeeper.node.workers.messages import Ended, Mode, Part
-from oncekeeper.node.workers.python.output import Line
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
@@ -26,6 +24,8 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended, Mode, Part
+from oncekeeper.worker.output import Line
 from tests.support.http_node import NOW_MS, Caller, FakeNode, handler, one, settled
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}

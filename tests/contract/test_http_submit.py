@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import id_text, keyed_id, parse_id
-from oncekeeper.envelope import WireMessage
 from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
 from oncekeeper.raft.ledger.commands import Result

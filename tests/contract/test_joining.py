@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.key_source import Source
+from oncekeeper.encryption.key_source import Source
 from oncekeeper.log.plugins import ring_of, source_of
 from oncekeeper.node.cluster import certs, joining
 from oncekeeper.node.cluster.addresses import Address, ConfigError

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import RUN, Deferral, Delayed
 from oncekeeper.log.port import Fetched, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.leader.delay_cleaner import Leftovers
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger

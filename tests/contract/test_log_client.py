@@ -23,7 +23,7 @@ from oncekeeper import (
     UnknownSubmit,
 )
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
-from oncekeeper.keyring import keys_in
+from oncekeeper.encryption.keyring import keys_in
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.kafka.log import KafkaLog
 from oncekeeper.log.port import Fetched

@@ -20,7 +20,6 @@ import pytest
 
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded import file as log_file
 from oncekeeper.log.embedded.file import log_path
@@ -34,6 +33,7 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
+from oncekeeper.message.envelope import TaskBatch
 from tests.support.powerloss import PowerLossRecorder
 
 ROOT = Path(__file__).parents[2]
@@ -118,7 +118,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 APPEND = """
 import sys
 from oncekeeper.log.embedded.log import open_log
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.dedup.ids import Ids
 log = open_log(sys.argv[1])
 start = int(sys.argv[2])

@@ -9,8 +9,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import KeyRing
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.delay_table import DRAW_ROWS
 from oncekeeper.log.postgresql.address import parse_url

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.cluster import role_token
-from oncekeeper.node.cli.program import run as run_command
+from oncekeeper.cli.program import run as run_command
+from oncekeeper.connection.discovery import role_token
 from oncekeeper.node.history.model import Ending
+from oncekeeper.node.pools.events import HandlerStats, Histogram
 from oncekeeper.node.telemetry.metrics import METRICS, PREFIX, NodeCounts, prometheus_text
-from oncekeeper.node.workers.events import HandlerStats, Histogram
 from oncekeeper.raft.ledger.commands import Result, Rule, Verdict
 from tests.contract.test_http import attempt
 from tests.support.http_node import TOKEN, Caller, FakeNode, one

@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.evidence import read_testimony
+from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.raft.ledger.commands import Fact
 
 WORKS = """
 import fcntl, os, struct, subprocess, sys
 from pathlib import Path
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.evidence import write_manifest
-from oncekeeper.node.workers.messages import Mode
-from oncekeeper.node.workers.work_journal import Journal, State, read_boot_id
+from oncekeeper.node.pools.evidence import write_manifest
+from oncekeeper.worker.messages import Mode
+from oncekeeper.worker.work_journal import Journal, State, read_boot_id
 
 directory = Path(sys.argv[1], "7")
 directory.mkdir()

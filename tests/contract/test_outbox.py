@@ -28,10 +28,11 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, UnknownTask, outbox
+from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, UnknownTask
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.outbox import TABLE
-from oncekeeper.times import wall_ms
+from oncekeeper.message.times import wall_ms
+from oncekeeper.sql import outbox
+from oncekeeper.sql.outbox import TABLE
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
 from tests.support.real_cluster import eventually
@@ -388,7 +389,7 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
         monkeypatch.undo()
         eventually("another worker gets the row", lambda: table.move(other) == 1)
 
-    monkeypatch.setattr("oncekeeper.outbox.SILENT_S", 1.0)
+    monkeypatch.setattr("oncekeeper.sql.outbox.SILENT_S", 1.0)
     suspended: Any = Stored(sleep)
     with pytest.raises(sa.exc.DBAPIError):
         table.move(suspended)

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
-from oncekeeper.envelope import TaskBatch, time_text
 from oncekeeper.log.delay_port import RUN, Deferral, when_resumed
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import partition_of_key
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.resumed import ResumedTasks
 from oncekeeper.node.operations.delayed_tasks import stored_places

@@ -9,14 +9,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from oncekeeper.databases import inner, opened
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.node.cluster.settings import check_history
 from oncekeeper.node.history.model import HistoryAway
 from oncekeeper.node.history.postgres import HistoryDatabase, open_history
 from oncekeeper.node.history.postgres_copy import analyze, drop_partitions, make_partitions
-from oncekeeper.outbox import DatabaseOutbox
+from oncekeeper.sql.engines import inner, opened
+from oncekeeper.sql.outbox import DatabaseOutbox
 from tests.support.log_suite import run
 from tests.support.postgres import PostgresServer, add_guest, running_server
 

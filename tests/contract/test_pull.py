@@ -15,13 +15,13 @@ import msgspec
 import playwright
 import pytest
 
-from oncekeeper.cluster import role_token
+from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.node.workers.evidence import read_testimony
-from oncekeeper.node.workers.messages import Ended, Mode
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.raft.ledger.commands import AllocateIds, Fact, RaiseVersion, Result
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended, Mode
 from tests.support.http_node import TOKEN, Caller, FakeNode, one
 from tests.support.worker_pool import Bench, bench, body
 

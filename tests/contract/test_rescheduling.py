@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import ENQUEUE, Deferral, Delayed, LogPosition
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.reschedule import waits_for
 
 OLD_MS = 1_900_000_000_000

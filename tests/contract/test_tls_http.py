@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.cli.connection import Api
+from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
-from oncekeeper.cluster import Cluster
+from oncekeeper.connection.discovery import Cluster
 from oncekeeper.errors import ClusterUnreachable, NoCluster
 from oncekeeper.node.api import PeerUnreachable
-from oncekeeper.node.cli.connection import Api
-from oncekeeper.node.cli.output import CliError
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.cluster.certs import issue
 from oncekeeper.node.cluster.config import NodeConfig
@@ -134,7 +134,7 @@ async def test_clients_and_the_command_line_need_the_authority_and_no_certificat
                 assert client.request("GET", "/v1/health")["ok"] is True
         monkeypatch.setenv("ONCEKEEPER_TOKEN", TOKEN)
         monkeypatch.setenv("ONCEKEEPER_CA", str(files.authority))
-        from oncekeeper.node.cli.connection import connect
+        from oncekeeper.cli.connection import connect
 
         assert connect(f"https://127.0.0.1:{port}").get("/v1/health")["ok"] is True
 

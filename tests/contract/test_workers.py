@@ -14,13 +14,13 @@ import pytest
 import uvloop
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
-from oncekeeper.node.workers.messages import Ended, Mode, Part, Work
-from oncekeeper.node.workers.pools import WorkerPools
-from oncekeeper.node.workers.python.output import Line
-from oncekeeper.node.workers.reaper import LIFE_AT
-from oncekeeper.node.workers.supervisor import Crew
-from oncekeeper.node.workers.work_journal import DATA_AT
+from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.pools.supervisor import Crew
+from oncekeeper.worker.messages import Ended, Mode, Part, Work
+from oncekeeper.worker.output import Line
+from oncekeeper.worker.reaper import LIFE_AT
+from oncekeeper.worker.work_journal import DATA_AT
 from tests.support.worker_pool import (
     LEASE_FOR_EVER,
     ROOT,
@@ -99,7 +99,7 @@ async def test_a_handler_that_raises_fails_alone_with_one_line_and_a_trace(it: B
     assert [end.ended for end in ends] == [DONE, RAISED, DONE, RAISED]
     assert ends[1].error == "ValueError: 1 is odd"
     assert "in odd_raises" in ends[1].trace
-    assert "node/workers" not in ends[1].trace
+    assert "node/pools" not in ends[1].trace
     assert not [event for event in it.events if isinstance(event, WorkerEnded)]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.messages import Culprit, Ended, Mode, Work
+from oncekeeper.worker.messages import Culprit, Ended, Mode, Work
 from tests.support.worker_pool import Bench, bench, body
 
 

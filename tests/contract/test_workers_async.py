@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.messages import Ended, Mode
+from oncekeeper.worker.messages import Ended, Mode
 from tests.support.hostile_deeds import ASYNC_DEEDS
 from tests.support.worker_pool import bench, body, lines, until
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.events import WorkerEnded, WorkerFailed, WorkerStartError
-from oncekeeper.node.workers.evidence import read_testimony
-from oncekeeper.node.workers.messages import Ended
+from oncekeeper.node.pools.events import WorkerEnded, WorkerFailed, WorkerStartError
+from oncekeeper.node.pools.evidence import read_testimony
+from oncekeeper.worker.messages import Ended
 from tests.support.worker_pool import bench, body, until
 
 CODE = """

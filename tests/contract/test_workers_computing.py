@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.node.workers.events import RoomChanged, WorkerFailed, WorkerStarted
-from oncekeeper.node.workers.frames import Spec
-from oncekeeper.node.workers.messages import COMPUTING, COMPUTING_AHEAD, Ended
-from oncekeeper.node.workers.process import WorkerProcess
+from oncekeeper.node.pools.events import RoomChanged, WorkerFailed, WorkerStarted
+from oncekeeper.node.pools.process import WorkerProcess
+from oncekeeper.worker.frames import Spec
+from oncekeeper.worker.messages import COMPUTING, COMPUTING_AHEAD, Ended
 from tests.support.worker_pool import bench, body, lines, until
 
 DONE = Ended.DONE

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from oncekeeper import App, Endpoint, InvalidHandler
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.messages import Ended, Mode, Work
+from oncekeeper.worker.messages import Ended, Mode, Work
 from tests.support.worker_pool import bench, body, until
 
 SECRET = "a secret of the tests"

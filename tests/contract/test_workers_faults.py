@@ -10,10 +10,10 @@ import pytest
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers import questions, slot
-from oncekeeper.node.workers.evidence import read_testimony
-from oncekeeper.node.workers.messages import Ended, Mode, Part, Work
-from oncekeeper.node.workers.work_journal import ENTRY_COUNT
+from oncekeeper.node.pools import questions, slot
+from oncekeeper.node.pools.evidence import read_testimony
+from oncekeeper.worker.messages import Ended, Mode, Part, Work
+from oncekeeper.worker.work_journal import ENTRY_COUNT
 from tests.support.worker_pool import bench, body, ended_workers, is_running, lines, until
 
 DONE, RAISED = Ended.DONE, Ended.RAISED

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import App
-from oncekeeper.node.workers.events import WorkerStartError
+from oncekeeper.node.pools.events import WorkerStartError
 from tests.support.worker_pool import bench, lines
 
 app = App("hooked")

@@ -11,8 +11,8 @@ import pytest
 
 from oncekeeper import App
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.node.workers.events import Printed, WorkerStartError
-from oncekeeper.node.workers.messages import Ended, Mode
+from oncekeeper.node.pools.events import Printed, WorkerStartError
+from oncekeeper.worker.messages import Ended, Mode
 from tests.support.worker_pool import Bench, bench, body, until
 
 APP = "shop:app"

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from oncekeeper.node.workers.messages import Ended, Mode, Part
+from oncekeeper.worker.messages import Ended, Mode, Part
 from tests.support.foreign_code import c_library, java_classes
 from tests.support.worker_pool import bench, body
 

@@ -16,10 +16,10 @@ import psutil
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.evidence import Evidence, read_testimony
-from oncekeeper.node.workers.reaper import NO_LEASE_LOOK_NS
-from oncekeeper.node.workers.work_journal import BOOT_ID_VARIABLE
+from oncekeeper.node.pools.evidence import Evidence, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
+from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
+from oncekeeper.worker.work_journal import BOOT_ID_VARIABLE
 from tests.support.worker_node import NodeProcess
 from tests.support.worker_pool import DEADLINE_S, is_running, lines
 

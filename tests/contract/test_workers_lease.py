@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.events import PoolSettings, WorkerFailed
-from oncekeeper.node.workers.messages import APART, Ended, Mode, Work
-from oncekeeper.node.workers.reaper import NO_LEASE_LOOK_NS
-from oncekeeper.systems import BOOT_CLOCK
+from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
+from oncekeeper.worker.messages import APART, Ended, Mode, Work
+from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines, until
 
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import App
-from oncekeeper.node.workers.events import HandlerMoved, WorkerEnded
-from oncekeeper.node.workers.messages import Ended
+from oncekeeper.node.pools.events import HandlerMoved, WorkerEnded
+from oncekeeper.worker.messages import Ended
 from tests.support.worker_pool import bench, body, ended_workers, is_running, lines, until
 
 APP = f"{__name__}:app"
@@ -161,7 +161,7 @@ def test_a_program_counts_as_left_behind_while_it_runs() -> None:
     script = """if True:
         import subprocess, time
         from oncekeeper.context import CurrentTask
-        from oncekeeper.node.workers.python.left_behind import LeftBehind
+        from oncekeeper.worker.left_behind import LeftBehind
         time.sleep(0.02)  # the kernel tells the start of a process in hundredths of a second
         task, began = CurrentTask(1, "shop.pay", 1), time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         program = subprocess.Popen(["cat"], stdin=subprocess.PIPE)

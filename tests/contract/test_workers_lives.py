@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from oncekeeper.node.workers import supervisor
-from oncekeeper.node.workers.events import WorkerStartError
-from oncekeeper.node.workers.evidence import lives, name_incarnation
-from oncekeeper.node.workers.messages import Ended
+from oncekeeper.node.pools import supervisor
+from oncekeeper.node.pools.events import WorkerStartError
+from oncekeeper.node.pools.evidence import lives, name_incarnation
+from oncekeeper.worker.messages import Ended
 from tests.support.worker_pool import bench, body, lines, until
 
 APP = """

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers import pools, supervisor
-from oncekeeper.node.workers import slot as slots
-from oncekeeper.node.workers.events import PoolSettings, Printed, WorkerFailed, WorkerStartError
-from oncekeeper.node.workers.frames import Hello, Reported
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
-from oncekeeper.node.workers.process import WorkerProcess
-from oncekeeper.node.workers.slot import Handed, Slot
-from oncekeeper.node.workers.work_journal import Journal
+from oncekeeper.node.pools import pools, supervisor
+from oncekeeper.node.pools import slot as slots
+from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerFailed, WorkerStartError
+from oncekeeper.node.pools.process import WorkerProcess
+from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.worker.frames import Hello, Reported
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
+from oncekeeper.worker.work_journal import Journal
 from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running, until
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "worker"

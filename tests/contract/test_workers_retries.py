@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import App, GiveUp, Retry
-from oncekeeper.node.workers.messages import Ended
+from oncekeeper.worker.messages import Ended
 from tests.support.worker_pool import bench, body
 
 app = App("fails", give_up_on=KeyError)

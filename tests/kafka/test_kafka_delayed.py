@@ -18,7 +18,6 @@ from confluent_kafka.cimpl import NewTopic
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
 from oncekeeper.log.kafka.delay_follower import FollowedReads
@@ -27,6 +26,7 @@ from oncekeeper.log.kafka.delay_records import change_of
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.log import KafkaLog
 from oncekeeper.log.port import Fetched, ParkedTask, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.messages import LookedUp, LookUp
 from tests.support.delayed_suite import joined

@@ -11,8 +11,8 @@ import pytest
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids, id_text
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import ENQUEUE
+from oncekeeper.message.envelope import TaskBatch
 from tests.support.kafka_broker import Private
 from tests.support.real_cluster import eventually
 from tests.support.real_kafka import KafkaCluster, working, working_on
@@ -54,7 +54,7 @@ def submit(cluster: KafkaCluster, count: int, dues_ms: Sequence[int], others: st
     return count * len(dues_ms)
 
 
-@pytest.mark.nightly  # tests/unit/test_second_copies.py shows the same without a broker
+@pytest.mark.nightly  # tests/unit/node/coordinator/test_second_copies.py shows the same without a broker
 def test_the_first_submit_of_a_key_decides_when_its_task_starts(cluster: KafkaCluster) -> None:
     body = {"name": cluster.name()}
     first = cluster.client.submit("real.once", body, key="tomorrow", delay="1d")

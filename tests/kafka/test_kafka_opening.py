@@ -24,7 +24,6 @@ from confluent_kafka.admin import (
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.log import open_kafka
@@ -32,6 +31,7 @@ from oncekeeper.log.kafka.names import parse_url
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.topic_rules import Topic, risks_of
 from oncekeeper.log.port import Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.certs import make_all
 from oncekeeper.node.cluster.files import CertFiles
 from tests.support.kafka_broker import (

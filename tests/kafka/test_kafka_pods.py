@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.client import Client
-from oncekeeper.cluster import http_token, role_token
+from oncekeeper.connection.discovery import http_token, role_token
 from oncekeeper.node.cluster.directory import read_secret
 from tests.support.pods import Pods
 from tests.support.real_cluster import eventually

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
@@ -18,6 +17,7 @@ from oncekeeper.log.kafka.plugin import PLUGIN
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.plugins import LogAddress
 from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from tests.support.kafka_broker import stored, topics
 from tests.support.kafka_member import member
 from tests.support.kafka_rights import LOGIN, Account

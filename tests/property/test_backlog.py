@@ -7,8 +7,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.limits import QueueLimit
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.coordinator import left_tasks
 from oncekeeper.node.coordinator import messages as m

@@ -15,9 +15,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from oncekeeper import App, InvalidTask, UnencodableResult, arguments
+from oncekeeper import App, InvalidTask, UnencodableResult
+from oncekeeper.conversion import arguments
 from oncekeeper.handlers import Handler
-from oncekeeper.node.workers.messages import Ended
+from oncekeeper.worker.messages import Ended
 from tests.support import drawn_calls
 from tests.support.drawn_calls import UNHINTED, Call, described, draw_call, draw_type
 from tests.support.worker_pool import bench

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from oncekeeper.causes import Cause, cause_of, cause_of_text, masked
+from oncekeeper.worker.causes import Cause, cause_of, cause_of_text, masked
 
 NUMBERS = st.integers() | st.floats(allow_nan=False, allow_infinity=False)
 NAMES = st.from_regex(r"[a-zäöü]{3}[a-z äöü-]{0,30}[a-z]", fullmatch=True)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Part, Report
+from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report
 from tests.support.coordinated import FakeNode, World, handler, settle_all
 
 BOTH = handler("app.both")

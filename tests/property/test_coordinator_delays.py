@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from oncekeeper.dedup.ids import TaskId, ids_of
-from oncekeeper.envelope import decode_task
 from oncekeeper.log.delay_port import LogPosition, enqueued
+from oncekeeper.message.envelope import decode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.delays import answer_of_store, due_by_message, is_kept
 from oncekeeper.node.coordinator.slices import TaskSlice
@@ -17,8 +17,8 @@ from oncekeeper.node.operations.reschedule import (
     Rescheduled,
     Untold,
 )
-from oncekeeper.node.workers.messages import HandlerInfo
 from oncekeeper.raft.ledger.commands import Advance, Answered, Cancel, Claim, Hold, Outcome
+from oncekeeper.worker.messages import HandlerInfo
 from tests.support.coordinated import Rescheduler, World, handler, run_schedule, settle_all
 
 HOUR_MS = 3_600_000

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, Delayed, LogPosition
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import due_queue as dues
 from oncekeeper.node.coordinator.due_queue import Dues, DueSettings, EnqueueDue, FetchDue, LoadDue
 

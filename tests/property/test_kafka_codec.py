@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
-from oncekeeper.envelope import TaskBatch, encode_task, header_of, validate_message
+from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.key_source import Source
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, readable_part
 from oncekeeper.errors import InvalidTask
-from oncekeeper.key_source import Source
-from oncekeeper.keyring import NO_KEYS, KeyMissing, readable_part
 from oncekeeper.log.kafka.group import Group
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.records import TIMED_FROM_MS, items, messages
 from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
-from oncekeeper.sealing import SealingRing
+from oncekeeper.message.envelope import TaskBatch, encode_task, header_of, validate_message
 from tests.support.key_files import ONE, TWO, PromptRing, write_keys
 from tests.support.log_suite import ids_in, run
 

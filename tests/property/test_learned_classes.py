@@ -7,7 +7,7 @@ import pytest
 
 from oncekeeper.chaos.simulation.mutants.plant import altered
 from oncekeeper.node.coordinator.lanes import Lane, Lanes
-from oncekeeper.node.workers.messages import COMPUTING
+from oncekeeper.worker.messages import COMPUTING
 from tests.support.coordinated import World, handler, run_schedule, settle_all
 
 SEEDS = range(5)

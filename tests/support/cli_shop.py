@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from oncekeeper.node.cli.program import run
+from oncekeeper.cli.program import run
 
 APP = """
 from oncekeeper import App
@@ -37,7 +37,7 @@ def write_app(folder: Path) -> None:
 
 
 def command(*arguments: str) -> list[str]:
-    return [sys.executable, "-c", "from oncekeeper.node.cli import main; main()", *arguments]
+    return [sys.executable, "-c", "from oncekeeper.cli import main; main()", *arguments]
 
 
 def ask_nodes(*arguments: str, folder: Path | None = None, **environment: str) -> tuple[int, str, str]:

@@ -16,16 +16,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.embedded.log import EmbeddedLog
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.operations.reschedule import Rescheduling, Result
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Mode, Part, Report, Work
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Allocated,
@@ -48,6 +47,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work
 
 PARTITIONS = 4
 TIMEOUT_MS = 3_000

@@ -18,15 +18,15 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.api import ApiClient, NoReply, Reply
 from oncekeeper.chaos.harness.network_faults import Links
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
 from oncekeeper.chaos.strike_and_heal import Fault
-from oncekeeper.cluster import tls_context
+from oncekeeper.connection.discovery import tls_context
+from oncekeeper.connection.http import ApiClient, NoReply, Reply
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
-from oncekeeper.envelope import time_text
 from oncekeeper.log.delay_port import ENQUEUE
+from oncekeeper.message.envelope import time_text
 from tests.support.real_cluster import RealCluster, eventually
 from tests.support.stamps import Stamp, boot_ns, read_stamps
 from tests.support.watched_schedule import Watched, wall_ms

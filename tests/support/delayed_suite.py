@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, Delayed, DelayStore, LogPosition, enqueued
 from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.delayed_tasks import BEGIN, delayed_page
 
 NOW_MS = 1_800_000_000_000

@@ -22,7 +22,7 @@ import msgspec
 from google_crc32c import value as crc32c
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import (
+from oncekeeper.message.envelope import (
     InvalidTask,
     TaskBatch,
     batches_of,
@@ -36,10 +36,7 @@ from oncekeeper.node.api import ApiError
 from oncekeeper.node.http.requests import read_body
 from oncekeeper.node.http.submit import IdsBody, read_messages
 from oncekeeper.node.http.suspects import RulingBody
-from oncekeeper.node.workers import frames
-from oncekeeper.node.workers import work_journal as layout
-from oncekeeper.node.workers.evidence import MANIFEST, Manifest, read_testimony, weigh
-from oncekeeper.node.workers.messages import Mode
+from oncekeeper.node.pools.evidence import MANIFEST, Manifest, read_testimony, weigh
 from oncekeeper.raft import messages as wire
 from oncekeeper.raft.ledger.codec import (
     CodecError,
@@ -66,6 +63,9 @@ from oncekeeper.raft.storage import format as segments
 from oncekeeper.raft.storage.recovery import MARK_NAME, JournalError, recover, segment_name
 from oncekeeper.raft.storage.snapshot_file import SnapshotError, SnapshotHeader, SnapshotStore
 from oncekeeper.raft.transport.tls import TlsRefused, certified_node
+from oncekeeper.worker import frames
+from oncekeeper.worker import work_journal as layout
+from oncekeeper.worker.messages import Mode
 from tests.support.raft_bomb import BOMB
 
 

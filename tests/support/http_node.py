@@ -14,10 +14,10 @@ import aiohttp
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.keyring import NO_KEYS, KeyRing
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Appended, TaskLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import (
     CodeCheck,
     DeployedCode,
@@ -37,13 +37,11 @@ from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.store import Records
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
+from oncekeeper.node.pools.events import HandlerStats
+from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.node.telemetry.task_output import TaskOutputs
-from oncekeeper.node.workers.events import HandlerStats
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, HandlerTimes, Part, Work
-from oncekeeper.node.workers.pulled import PulledTasks
-from oncekeeper.outbox_look import OutboxLook
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import (
     Answer,
@@ -59,6 +57,8 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Change, Member, Members
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.worker.messages import Ended, HandlerInfo, HandlerTimes, Part, Work
 
 T = TypeVar("T")
 TOKEN = "a" * 64

@@ -9,18 +9,19 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
 
-FOLDERS = ("dedup", "raft", "oncekeeper", "node", "chaos")
+FOLDERS = ("dedup", "raft", "oncekeeper", "worker", "node", "console", "cli", "chaos")
 
 LINES: Sequence[Sequence[str]] = (
-    ("chaos/cli.py", "oncekeeper/__main__.py"),
+    ("chaos/cli.py", "node/cli.py", "oncekeeper/__main__.py"),
     ("chaos/bench", "chaos/demo", "chaos/report.py"),
     ("chaos/local_kafka", "chaos/scenarios", "chaos/simulation"),
-    ("node/cli",),
-    ("node/__main__.py", "node/console"),
+    ("cli",),
+    ("node/__main__.py", "console"),
     ("node/system.py",),
     ("chaos/pytest_plugin.py", "node/local_api.py"),
     ("chaos/testing", "node/http", "node/node.py"),
-    ("chaos/harness", "node/leader", "node/session"),
+    ("node/recovery",),
+    ("chaos/harness", "node/code", "node/leader", "node/session"),
     ("chaos/workload", "node/effects", "node/operations", "node/peers.py"),
     (
         "chaos/strike_and_heal.py",
@@ -35,13 +36,14 @@ LINES: Sequence[Sequence[str]] = (
         "node/chaos_hooks.py",
         "node/cluster",
         "node/history",
-        "node/workers",
+        "node/pools",
         "raft/replica_config.py",
     ),
+    ("worker",),
     ("oncekeeper", "raft/consensus", "raft/ledger", "raft/proposals.py", "raft/transport"),
     ("raft/members.py",),
     ("dedup", "raft/messages.py", "raft/storage"),
-    ("oncekeeper/systems.py",),
+    ("oncekeeper/host/systems.py",),
 )
 """Imports run down this page: a file may import from the lines below its own, and from its own folder."""
 
@@ -54,8 +56,8 @@ PURE = (
     "node/coordinator/*.py",
     "node/history/model.py",
     "node/operations/why.py",
-    "node/workers/messages.py",
-    "oncekeeper/cutting.py",
+    "worker/messages.py",
+    "oncekeeper/text/cutting.py",
     "oncekeeper/log/delay_port.py",
     "oncekeeper/log/partitioning.py",
     "oncekeeper/log/port.py",
@@ -102,11 +104,11 @@ CLOCKS = {"datetime": frozenset({"now", "utcnow", "today"})}
 """Modules that pure files may use except for these functions, which read a clock."""
 
 PURE_NEIGHBOURS = {
-    "oncekeeper.causes",
-    "oncekeeper.envelope",
+    "oncekeeper.worker.causes",
+    "oncekeeper.message.envelope",
     "oncekeeper.errors",
     "oncekeeper.letters",
-    "oncekeeper.limits",
+    "oncekeeper.declarations.limits",
 }
 """Files outside of PURE that pure files may use, because they hold values and text only."""
 

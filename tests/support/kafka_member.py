@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log.kafka.group import Group
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.records import messages
 from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.message.envelope import TaskBatch
 
 DEADLINE_S = 60.0
 

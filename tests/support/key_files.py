@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import ids_of
-from oncekeeper.key_source import Source, id_of_key
-from oncekeeper.keyring import NO_KEYS, KeyMissing, KeyRing, keys_in
+from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.key_source import Source, id_of_key
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing, keys_in
 from oncekeeper.log.port import ParkedTask, TaskLog, TaskResult
-from oncekeeper.sealing import SealingRing
 from tests.support.log_suite import ids_in, run
 
 ONE, TWO, THREE = (f"{number:064x}" for number in (1, 2, 3))

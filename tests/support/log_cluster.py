@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from oncekeeper.cluster import http_token
+from oncekeeper.connection.discovery import http_token
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.node.cluster.directory import free_ports
 from tests.support.cli_server import Asked, start_server

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
-from oncekeeper.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.log.generation import Generation, Progress, generations_of
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
@@ -27,6 +26,7 @@ from oncekeeper.log.port import (
     TaskLog,
     TaskResult,
 )
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 
 NOW_MS = 1_800_000_000_000
 

@@ -28,8 +28,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import event
 
+from oncekeeper.log.postgresql.urls import split_schema
 from oncekeeper.node.cluster.directory import free_ports
-from oncekeeper.postgres import split_schema
 from tests.support.real_cluster import eventually
 
 ROOT = Path(__file__).parents[2]

@@ -14,7 +14,7 @@ from oncekeeper import App, Found, current_task
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.chaos.workload.traps import node_pid
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.owned import OwnedTasks
+from oncekeeper.submits.owned import OwnedTasks
 
 HOME = Path(os.environ["ONCE_TEST_HOME"])
 app = App("real")

@@ -19,13 +19,13 @@ from oncekeeper.chaos.invariants import check as checkers
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.scenarios.gather import tell_decisions, tell_log
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
+from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import TaskLog
-from oncekeeper.node.cli.connection import Api, connect_directory
-from oncekeeper.node.cli.output import CliError
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import ask_nodes
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.leader.schedule_firer import ScheduleDriver, firing_id
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Answer, Command, Proposal, PutSchedule, Rejected, Timetable

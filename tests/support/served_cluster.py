@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import Any, cast
 
 from oncekeeper.chaos.recording import events as h
+from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import ClusterUnreachable, LogUnusable, OncekeeperError, SubmitFailed, UnknownSubmit
 from oncekeeper.log.port import Fetched, TaskLog
-from oncekeeper.node.cli.output import CliError
 from tests.support.real_cluster import POLICIES, RealCluster, eventually
 
 HANDLERS = ("once", "reckon", "drift")

@@ -179,7 +179,7 @@ def surface(modules=MODULES):
     from oncekeeper.chaos import pytest_plugin
     from oncekeeper.chaos.bench import run as bench
     from oncekeeper.chaos.scenarios import catalog
-    from oncekeeper.node.cli.program import build
+    from oncekeeper.cli.program import build
     from oncekeeper.node.cluster.settings import NodeConfig
     from oncekeeper.node.http.openapi import document
     from oncekeeper.node.http.routes import ROUTES

@@ -22,23 +22,23 @@ from enum import Enum
 
 import msgspec
 
-from oncekeeper.causes import cause_of_text
+from oncekeeper.declarations.limits import parse_rate
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.limits import parse_rate
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.memory import MemoryLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import duration_ms
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleDriver
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.operations.cancel_and_retry import _park
 from oncekeeper.node.operations.delayed_tasks import stored_places
-from oncekeeper.node.workers.messages import Culprit, Ended, Part, Report, Work
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
-from oncekeeper.times import duration_ms
+from oncekeeper.worker.causes import cause_of_text
+from oncekeeper.worker.messages import Culprit, Ended, Part, Report, Work
 from tests.support.coordinated import PARTITIONS, FakeNode, Rescheduler, World, handler
 
 STEP_MS = 100

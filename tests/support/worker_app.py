@@ -21,8 +21,8 @@ import uvloop
 from oncekeeper import App
 from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction, TimeIsUp
-from oncekeeper.node.workers.frames import Reported, encode
-from oncekeeper.node.workers.messages import Ended, Part, Report
+from oncekeeper.worker.frames import Reported, encode
+from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
 
 app = App("bad")

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.events import PoolEvent, PoolSettings, WorkerStarted
-from oncekeeper.node.workers.messages import Mode, Report, Work
-from oncekeeper.node.workers.pools import WorkerPools
+from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStarted
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.worker.messages import Mode, Report, Work
 from tests.support.worker_pool import APP, DEADLINE_S, ROOT, environment
 
 

@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.workers.events import PoolEvent, PoolSettings, WorkerEnded, WorkerStarted
-from oncekeeper.node.workers.messages import Ended, Mode, Part, Report, Work
-from oncekeeper.node.workers.pools import WorkerPools
+from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerEnded, WorkerStarted
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = "tests.support.worker_app:app"

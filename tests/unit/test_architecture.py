@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import FOLDERS, LINES, PURE, old_names, sources, unit_of, violations
+from tests.support.imports import LINES, PURE, old_names, sources, unit_of, violations
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -23,7 +23,7 @@ def test_nobody_imports_a_folder_by_its_old_name():
 def test_every_source_file_has_its_line_and_every_entry_names_a_file():
     files = [str(path.relative_to(ROOT)) for path in sources(ROOT)]
     assert {file for file in files if not unit_of(file)} == {
-        f"{folder}/__init__.py" for folder in FOLDERS if folder not in ("dedup", "oncekeeper")
+        f"{folder}/__init__.py" for folder in ("chaos", "node", "raft")
     }
     assert {unit for line in LINES for unit in line} <= {unit_of(file) for file in files}
     assert [pattern for pattern in PURE if not list(ROOT.glob(pattern))] == []
@@ -86,7 +86,11 @@ def test_a_class_name_exists_once():
 @pytest.mark.parametrize(
     ("file", "text", "said"),
     [
-        ("raft/storage/journal.py", "import oncekeeper.envelope", "stands on the same line or above it"),
+        (
+            "raft/storage/journal.py",
+            "import oncekeeper.message.envelope",
+            "stands on the same line or above it",
+        ),
         (
             "oncekeeper/client.py",
             "from oncekeeper.raft import replica",
@@ -115,12 +119,12 @@ def test_a_class_name_exists_once():
         ("node/operations/why.py", "import datetime\nnow = datetime.datetime.now()", "reads a clock"),
         ("dedup/ids.py", "text = open('x').read()", "calls open()"),
         ("raft/replica.py", "from pysyncobj import SyncObj", "only raft/consensus may"),
-        ("node/workers/frames.py", "import pickle", "nothing is ever unpickled"),
+        ("worker/frames.py", "import pickle", "nothing is ever unpickled"),
         ("raft/messages.py", "from marshal import loads", "nothing is ever unpickled"),
     ],
 )
 def test_a_planted_violation_is_seen(tmp_path, file, text, said):
-    neighbours = {"node/node.py": "", "raft/replica.py": "", "oncekeeper/envelope.py": ""}
+    neighbours = {"node/node.py": "", "raft/replica.py": "", "oncekeeper/message/envelope.py": ""}
     for each, content in (neighbours | {file: text}).items():
         (tmp_path / each).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / each).write_text(content + "\n")

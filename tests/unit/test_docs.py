@@ -20,11 +20,11 @@ from msgspec import NODEFAULT
 from msgspec.structs import fields
 from packaging.requirements import Requirement
 
-from oncekeeper.node.cli.program import build
+from oncekeeper.cli.program import build
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.node.workers import work_journal as journal
-from oncekeeper.node.workers.frames import FRAME_BYTES_MAX, Cancel, Hello, Job, Progressed, Reported
-from oncekeeper.node.workers.messages import Ended, HandlerInfo, Mode, Part, Report, Work
+from oncekeeper.worker import work_journal as journal
+from oncekeeper.worker.frames import FRAME_BYTES_MAX, Cancel, Hello, Job, Progressed, Reported
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work
 from tests.support.docs import DOCS, GENERATED, generated_pages, written
 from tests.support.imports import FOLDERS, sources
 from tests.support.reference.commands import commands

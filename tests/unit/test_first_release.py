@@ -13,9 +13,9 @@ import pytest
 from oncekeeper import App, current_task
 from oncekeeper.chaos.scenarios.catalog import chosen
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.node.cli.program import run
+from oncekeeper.cli.program import run
 from oncekeeper.node.system import pool_settings
-from tests.unit.test_config import parsed
+from tests.unit.node.cluster.test_config import parsed
 
 
 def test_a_time_to_run_of_0_means_the_handlers_own(oncekeeper_cluster: InMemoryCluster) -> None:

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import InvalidTask, explain, validate_message
-from oncekeeper.node.workers import work_journal as layout
-from oncekeeper.node.workers.evidence import Manifest, weigh
-from oncekeeper.node.workers.messages import Mode
+from oncekeeper.message.envelope import InvalidTask, explain, validate_message
+from oncekeeper.node.pools.evidence import Manifest, weigh
 from oncekeeper.raft.ledger.codec import CodecError, seal_snapshot
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.snapshot import _Body
 from oncekeeper.raft.storage.format import SegmentHeader, decode_segment_header
+from oncekeeper.worker import work_journal as layout
+from oncekeeper.worker.messages import Mode
 from tests.support.fuzz_targets import ledger_state, work_file
 
 

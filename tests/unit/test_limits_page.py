@@ -8,33 +8,33 @@ from pkgutil import resolve_name
 
 import pytest
 
-from oncekeeper.cutting import cut, cut_bytes, cut_start
-from oncekeeper.envelope import NAME
-from oncekeeper.node.cli.output import CELL_CHARS_MAX, print_table
+from oncekeeper.cli.output import CELL_CHARS_MAX, print_table
+from oncekeeper.message.envelope import NAME
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.history.store import RecordsLimits
-from oncekeeper.node.workers.python.failures import one_line
 from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.text.cutting import cut, cut_bytes, cut_start
+from oncekeeper.worker.failures import one_line
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference/limits.md"
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "days": 86_400_000}
 # By the first words of each row: the limit, or the name of its constant.
 LIMITS: dict[str, int | str] = {
-    "a body:": "envelope:BODY_BYTES_MAX",
+    "a body:": "message.envelope:BODY_BYTES_MAX",
     "a result": "handlers:RESULT_BYTES_MAX",
-    "levels": "nesting:DEPTH_MAX",
-    "all other fields": "envelope:OPTIONS_BYTES_MAX",
+    "levels": "message.nesting:DEPTH_MAX",
+    "all other fields": "message.envelope:OPTIONS_BYTES_MAX",
     "characters in the name": max(length for length in range(1000) if NAME.fullmatch("x" * length)),
-    "bytes of a key": "envelope:KEY_TEXT_BYTES_MAX",
-    "ids in `after`": "envelope:AFTER_MAX",
+    "bytes of a key": "message.envelope:KEY_TEXT_BYTES_MAX",
+    "ids in `after`": "message.envelope:AFTER_MAX",
     "retries": "handlers:RETRIES_MAX",
-    "time to run": "envelope:TTR_MS_MAX",
-    "a delay": "times:DUE_MS_MAX",
+    "time to run": "message.envelope:TTR_MS_MAX",
+    "a delay": "message.times:DUE_MS_MAX",
     "the wait": "retries:AFTER_MS_MAX",
-    "tasks in one `together`": "owned:TOGETHER_MAX",
+    "tasks in one `together`": "submits.owned:TOGETHER_MAX",
     "the same from a program that sends": "client:_POST_TASKS",
     "their size": "client:_TOGETHER_BYTES",
-    "what a handler submits": "owned:BYTES_MAX",
+    "what a handler submits": "submits.owned:BYTES_MAX",
     "a request with": "node.http.requests:BODY_BYTES_MAX",
     "any other request": "node.http.requests:PLAIN_BYTES_MAX",
     "tasks in one request": "node.http.submit:TASKS_MAX",
@@ -43,30 +43,30 @@ LIMITS: dict[str, int | str] = {
     "suspects that": "node.http.suspects:RULED_MAX",
     "suspects whose": "node.http.suspects:CHECKED_MAX",
     "tasks that one request pulls": "node.http.pull:TASKS_MAX",
-    "tasks of one bulk": "node.console.bulk:TASKS_MAX",
+    "tasks of one bulk": "console.bulk:TASKS_MAX",
     "nodes that vote": "raft.members:VOTERS_MAX",
     "nodes that observe": "raft.members:OBSERVERS_MAX",
     "partitions": "log.tables.log:PARTITIONS_MAX",
     "people": "raft.ledger.access:ACCESS_MAX",
-    "starts": "limits:COUNT_MAX",
-    "the time in": "limits:WINDOW_MS_MAX",
-    "the `weight`": "limits:WEIGHT_MAX",
-    "`priority`": "limits:PRIORITY_MAX",
+    "starts": "declarations.limits:COUNT_MAX",
+    "the time in": "declarations.limits:WINDOW_MS_MAX",
+    "the `weight`": "declarations.limits:WEIGHT_MAX",
+    "`priority`": "declarations.limits:PRIORITY_MAX",
     "schedules": LedgerSettings().schedules_max,
     "the body of a schedule": LedgerSettings().schedule_bytes_max,
     "the wheels": "node.cluster.bundles:WHEELS_BYTES_MAX",
     "the same unpacked": "node.cluster.bundles:UNPACKED_BYTES_MAX",
     "their files": "node.cluster.bundles:FILES_MAX",
-    "characters of a handler's": "node.workers.messages:ERROR_CHARS_MAX",
+    "characters of a handler's": "worker.messages:ERROR_CHARS_MAX",
     "the same from a program that pulls": "node.http.pull:ERROR_CHARS",
-    "characters of a traceback": "node.workers.messages:TRACE_CHARS_MAX",
-    "characters of `submitted_by`": "envelope:SUBMITTED_BY_CHARS_MAX",
+    "characters of a traceback": "worker.messages:TRACE_CHARS_MAX",
+    "characters of `submitted_by`": "message.envelope:SUBMITTED_BY_CHARS_MAX",
     "characters of a note": "context:PROGRESS_CHARS_MAX",
-    "a printed line": "node.workers.process:LINE_BYTES_MAX",
-    "printed lines": "node.workers.process:LINES_PER_S_MAX",
-    "bytes of a log record": "node.workers.python.output:TEXT_BYTES_MAX",
+    "a printed line": "node.pools.process:LINE_BYTES_MAX",
+    "printed lines": "node.pools.process:LINES_PER_S_MAX",
+    "bytes of a log record": "worker.output:TEXT_BYTES_MAX",
     "characters of an error": "node.http.server:ERROR_CHARS_MAX",
-    "characters of a value": "node.cli.output:CELL_CHARS_MAX",
+    "characters of a value": "cli.output:CELL_CHARS_MAX",
     "bodies above": CoordinatorSettings("n1").bodies_bytes_max,
     "results that wait": RecordsLimits().results_bytes_max,
     "its history file": RecordsLimits().bytes_max,

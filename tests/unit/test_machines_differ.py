@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.api import ApiClient
+from oncekeeper.cli.connection import user_name
+from oncekeeper.cli.preparing import as_named
+from oncekeeper.connection.http import ApiClient
+from oncekeeper.console.store import Store
 from oncekeeper.errors import ClusterUnreachable
-from oncekeeper.node.cli.connection import user_name
-from oncekeeper.node.cli.preparing import as_named
+from oncekeeper.host.pidfds import open_process, signal_process
 from oncekeeper.node.cluster.cores import usable_cores
-from oncekeeper.node.console.store import Store
-from oncekeeper.pidfds import open_process, signal_process
 
 
 def test_a_process_is_signalled_and_awaited_by_a_python_without_functions_for_it(monkeypatch):

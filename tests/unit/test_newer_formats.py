@@ -11,12 +11,14 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 
-from oncekeeper import App, OncekeeperError, current_task, owned_records
+from oncekeeper import App, OncekeeperError, current_task
 from oncekeeper.chaos.local_kafka import layout
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.console.store import Store
+from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.key_source import Source, parse_keys
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.key_source import Source, parse_keys
-from oncekeeper.keyring import KeyMissing
 from oncekeeper.log.postgresql.lives import Marks, read_marks
 from oncekeeper.node.cluster import renewal
 from oncekeeper.node.cluster.bundles import BundleStore
@@ -25,10 +27,9 @@ from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.restored import RestoreNote
-from oncekeeper.node.console.store import Store
-from oncekeeper.node.workers.evidence import MANIFEST, read_testimony
-from oncekeeper.outbox import DatabaseOutbox
-from oncekeeper.sealing import SealingRing
+from oncekeeper.node.pools.evidence import MANIFEST, read_testimony
+from oncekeeper.sql.outbox import DatabaseOutbox
+from oncekeeper.submits import owned_records
 
 NEWER = "format=2 is newer than format=1, .* use the newer Oncekeeper"
 

@@ -13,17 +13,17 @@ from unittest import mock
 
 import pytest
 
-from oncekeeper.cluster import find_cluster
+from oncekeeper.cli.logs import Printer
+from oncekeeper.cli.program import run
+from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.console.settings import BadSettings, read_settings
+from oncekeeper.declarations.limits import parse_rate
+from oncekeeper.encryption.key_source import Source, id_of_key
 from oncekeeper.errors import LogUnusable, NoCluster
-from oncekeeper.key_source import Source, id_of_key
-from oncekeeper.limits import parse_rate
 from oncekeeper.log.kafka.settings import read_file
-from oncekeeper.node.cli.logs import Printer
-from oncekeeper.node.cli.program import run
 from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.directory import change_shared, create, read_secret
-from oncekeeper.node.console.settings import BadSettings, read_settings
-from oncekeeper.units import duration_ms, size_bytes
+from oncekeeper.text.units import duration_ms, size_bytes
 from tests.support.cli_server import serving
 
 SAVED = {
@@ -332,7 +332,7 @@ def test_text_of_users_cannot_steer_the_terminal_in_lists_and_logs(node, capsys,
 
 def test_a_timeout_may_have_a_unit(node, monkeypatch):
     waiting = mock.Mock(return_value=(True, Counter()))
-    monkeypatch.setattr("oncekeeper.node.cli.status.wait_idle", waiting)
+    monkeypatch.setattr("oncekeeper.cli.status.wait_idle", waiting)
     assert run(["wait", "--idle", "--timeout", "1m"]) == 0
     assert waiting.call_args.args[1] == 60
 

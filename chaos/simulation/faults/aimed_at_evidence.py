@@ -8,8 +8,8 @@ from collections.abc import Callable
 from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
 from oncekeeper.chaos.simulation.machines.machine import MachineProcess
 from oncekeeper.chaos.simulation.machines.process import Process
-from oncekeeper.node.workers.messages import Work
 from oncekeeper.raft.ledger.commands import Fact, Testified
+from oncekeeper.worker.messages import Work
 
 
 class AimedAtEvidence(Strikes):

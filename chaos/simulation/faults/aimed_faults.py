@@ -16,8 +16,8 @@ from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LONG_PAUSE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import RunningNode
-from oncekeeper.node.workers.messages import Work
 from oncekeeper.raft.ledger.commands import AllocateIds, Rejected
+from oncekeeper.worker.messages import Work
 
 CROWD = 400
 """The number of simultaneous requests. It is larger than the number of answers that the ledger remembers for one

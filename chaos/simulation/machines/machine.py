@@ -12,11 +12,11 @@ from oncekeeper.chaos.simulation.machines.disk import Disk, Loss
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
 from oncekeeper.chaos.simulation.machines.loop import Actor
 from oncekeeper.chaos.simulation.world import World
-from oncekeeper.node.workers import work_journal as layout
-from oncekeeper.node.workers.evidence import Manifest
-from oncekeeper.node.workers.reaper import LIFE_AT
-from oncekeeper.node.workers.work_journal import Journal
+from oncekeeper.node.pools.evidence import Manifest
 from oncekeeper.raft.storage.store import FOUND_EMPTY
+from oncekeeper.worker import work_journal as layout
+from oncekeeper.worker.reaper import LIFE_AT
+from oncekeeper.worker.work_journal import Journal
 
 DATA = "/data"
 UNBORN = f"{DATA}/unborn"

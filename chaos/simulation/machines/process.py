@@ -20,7 +20,7 @@ from oncekeeper.chaos.simulation.machines.node_log import NodeLog
 from oncekeeper.chaos.simulation.machines.workers import SimulatedEvidence
 from oncekeeper.chaos.simulation.run_record import error_text
 from oncekeeper.chaos.simulation.world import World
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import NoWitness
 from oncekeeper.node.cluster.config import NodeConfig, PeerAddress
 from oncekeeper.node.cluster.locks import Locked
@@ -28,11 +28,10 @@ from oncekeeper.node.cluster.roster import Roster, members_of
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.leader.schedule_firer import ScheduleDriver
 from oncekeeper.node.node import Service
+from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
+from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Parts
-from oncekeeper.node.session.copied import OldCopy, forget_copied
-from oncekeeper.node.workers.events import PoolSettings, WorkerStartError
-from oncekeeper.node.workers.messages import APART
-from oncekeeper.node.workers.pools import WorkerPools
+from oncekeeper.node.recovery.copied import OldCopy, forget_copied
 from oncekeeper.raft.consensus.base import Limits, Timings
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.codec import decode_proposal
@@ -41,6 +40,7 @@ from oncekeeper.raft.members import Members
 from oncekeeper.raft.messages import PAYLOAD
 from oncekeeper.raft.replica import Outcome, Replica, ReplicaConfig, ReplicaStatus
 from oncekeeper.raft.storage.journal import JournalFailed
+from oncekeeper.worker.messages import APART
 
 CLUSTER_ID = "51" * 16
 TESTIMONY_MS = 600

@@ -1,6 +1,6 @@
 """Simulated worker processes: they take effect, and write their work journals.
 
-The rest of node/workers/ is real: pools, supervisor, slots and journals. A simulated process runs a task as a
+The rest of node/pools/ is real: pools, supervisor, slots and journals. A simulated process runs a task as a
 series of steps in virtual time. It may die between any two steps:
 
     lease? -> start mark -> … -> effect, at the sink -> … -> finish mark -> … -> report
@@ -27,13 +27,13 @@ from oncekeeper.chaos.simulation.machines.machine import (
     WorkerParent,
 )
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.node.workers.evidence import Evidence, Manifest, Unsound, weigh
-from oncekeeper.node.workers.frames import Down, Hello, Job, Reported, Stop
-from oncekeeper.node.workers.messages import APART, Ended, Mode, Part, Report, Work
-from oncekeeper.node.workers.reaper import NO_LEASE_LOOK_NS
-from oncekeeper.node.workers.slot import Slot
-from oncekeeper.node.workers.supervisor import DOUBTS, Crew
-from oncekeeper.node.workers.work_journal import State
+from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
+from oncekeeper.node.pools.slot import Slot
+from oncekeeper.node.pools.supervisor import DOUBTS, Crew
+from oncekeeper.worker.frames import Down, Hello, Job, Reported, Stop
+from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
+from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
+from oncekeeper.worker.work_journal import State
 
 THREADS = 4
 
@@ -45,7 +45,7 @@ def machine_here() -> Machine:
 
 
 class MachineTime:
-    """Replaces the module ``time`` in node/workers by the clocks of the machine whose code is running."""
+    """Replaces the module ``time`` in node/pools by the clocks of the machine whose code is running."""
 
     @staticmethod
     def clock_gettime_ns(_: int) -> int:
@@ -118,7 +118,7 @@ class SimulatedWorker(MachineProcess):
         self.after(0.005 + 0.01 * self.machine.random.random(), self._hello)
 
     def _look_at_lease(self) -> None:
-        """Does what the reaper does (node/workers/reaper.py)."""
+        """Does what the reaper does (worker/reaper.py)."""
         if self.dead:
             return
         machine, until_ns = self.machine, self.journal.life_ns
@@ -270,7 +270,7 @@ class SimulatedWorker(MachineProcess):
 
 
 class WorkerProcess:
-    """Replaces node/workers/process.py."""
+    """Replaces node/pools/process.py."""
 
     def __init__(
         self,
@@ -327,7 +327,7 @@ class WorkerProcess:
 
 
 class SimulatedEvidence:
-    """Replaces WorkJournals in node/system.py. node/workers/evidence.py, which judges the journals, is the real
+    """Replaces WorkJournals in node/system.py. node/pools/evidence.py, which judges the journals, is the real
     one."""
 
     def __init__(self, machine: Machine) -> None:

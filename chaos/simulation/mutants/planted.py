@@ -31,12 +31,10 @@ from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.node import Service
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.blocked import BlockedTasks
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.recovery.restored import Recovery
 from oncekeeper.node.session import testimony
-from oncekeeper.node.session.restored import Recovery
 from oncekeeper.node.session.session import SessionKeeper
-from oncekeeper.node.workers.pools import WorkerPools
-from oncekeeper.node.workers.python import owning
-from oncekeeper.owned import OwnedTasks
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
@@ -47,7 +45,9 @@ from oncekeeper.raft.replica import Replica
 from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
-from oncekeeper.results import KeptResults
+from oncekeeper.submits.owned import OwnedTasks
+from oncekeeper.worker import owning
+from oncekeeper.worker.results import KeptResults
 
 
 def _newest_before(suspects: Iterable[SuspectRun], known: Iterable[int]) -> dict[int, int]:

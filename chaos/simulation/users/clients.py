@@ -19,9 +19,9 @@ from oncekeeper.chaos.simulation.machines.loop import Clock, ProcessLoop
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.chaos.simulation.world import EPOCH_MS, LONG_PAUSE, NodeLife, World
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import RunningNode
 from oncekeeper.node.operations.cancel_and_retry import cancel, revive

@@ -8,7 +8,7 @@ from random import Random
 from oncekeeper.chaos.simulation.users.attention import BLOCKED, Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.dedup.ids import Ids, id_text, united
-from oncekeeper.envelope import IF_FAILS, TaskBatch
+from oncekeeper.message.envelope import IF_FAILS, TaskBatch
 from oncekeeper.raft.ledger import commands as c
 
 LOOK_S = 0.2

@@ -6,7 +6,7 @@ import asyncio
 
 from oncekeeper.chaos.simulation.users.clients import Clients
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 
 QUEUE = "shelf"
 

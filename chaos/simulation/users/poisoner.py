@@ -8,7 +8,7 @@ from random import Random
 from oncekeeper.chaos.simulation.users.clients import Clients
 from oncekeeper.chaos.simulation.workload import FRAIL, POISON
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 
 POISONS_MAX = 3
 

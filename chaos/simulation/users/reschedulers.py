@@ -18,7 +18,7 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL, State
 from oncekeeper.chaos.simulation.expected_starts import MOVED, REFUSED, UNKNOWN
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.operations.reschedule import reschedule
 from oncekeeper.raft.ledger import commands as c

@@ -14,13 +14,13 @@ from typing import Any
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES, Known
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, POLICY
-from oncekeeper.envelope import batches_of
+from oncekeeper.message.envelope import batches_of
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, fresh
 from oncekeeper.node.leader.schedule_firer import DECLARED
 from oncekeeper.node.local_api import RunningNode
 from oncekeeper.node.operations.change_schedules import BY_HAND, change, task_by_hand
 from oncekeeper.raft.ledger import commands as c
-from oncekeeper.times import wall_ms
 
 HANDLERS = ("count", "post", "mail", "pay")
 LOOK_S = 0.1

@@ -10,8 +10,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.systems import sync
 from oncekeeper.log import delay_table as delay_rows
-from oncekeeper.systems import sync
 
 FORMAT = 3
 """The format of the file. 2 added delayed tasks, 3 added their spans. An older file is upgraded when it is opened.

@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database
 from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_checkpoint, prepare
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent

@@ -32,8 +32,9 @@ from attrs import define, field
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import NO_KEYS, KeyRing
+from oncekeeper.host.systems import boot_ns
 from oncekeeper.log.delay_port import Delayed, FetchedRows, LogPosition
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.delay_index import END, Change, DelayIndex, IndexDamaged, IndexReads, IndexUnusable
@@ -44,8 +45,7 @@ from oncekeeper.log.kafka.reader import PASSING, consumer_alone
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.topic_rules import SEEN_MS, Topic, index_is_too_old
 from oncekeeper.log.kafka.versions import BrokerVersions
-from oncekeeper.systems import boot_ns
-from oncekeeper.times import wall_ms
+from oncekeeper.message.times import wall_ms
 
 T = TypeVar("T")
 _log = logging.getLogger("oncekeeper.kafka")

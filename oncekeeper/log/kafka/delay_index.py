@@ -36,8 +36,8 @@ import google_crc32c
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import NO_KEYS, KeyRing
 from oncekeeper.log import delay_table as rows_of
 from oncekeeper.log.delay_port import (
     WAYS,
@@ -54,7 +54,7 @@ from oncekeeper.log.kafka.marks import RecordMark
 from oncekeeper.log.kafka.records import StoredRecord, items
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
 from oncekeeper.log.port import Fetched, Gap, Undecodable
-from oncekeeper.times import wall_ms
+from oncekeeper.message.times import wall_ms
 
 _log = logging.getLogger("oncekeeper.kafka")
 

@@ -23,11 +23,11 @@ from typing import Any
 from confluent_kafka import Message
 
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.keyring import KeyRing
+from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.delay_port import WAYS
 from oncekeeper.log.kafka.delay_index import END, MOVE, PUT, Change
 from oncekeeper.log.kafka.records import messages
+from oncekeeper.message.envelope import TaskBatch
 
 HEADER = "delay"
 _PARTITIONS = (1 << 12) - 1

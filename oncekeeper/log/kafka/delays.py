@@ -21,7 +21,6 @@ from typing import Any, Protocol
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition, enqueued, fetch_page, gathered
 from oncekeeper.log.kafka.admin import Admin
@@ -31,6 +30,7 @@ from oncekeeper.log.kafka.delay_records import ended, waiting
 from oncekeeper.log.kafka.producer import Sender
 from oncekeeper.log.kafka.topic_rules import Topic
 from oncekeeper.log.port import Appended, Fetched, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
 
 WRITE_S = 10.0
 READ_S = 3.0  # short, because a person or a program waits for the answer

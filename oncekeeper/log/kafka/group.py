@@ -27,7 +27,7 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from oncekeeper.keyring import NO_KEYS, KeyMissing, KeyRing
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.log.kafka.admin import in_words
 from oncekeeper.log.kafka.buffers import Buffers, MustRejoin
 from oncekeeper.log.kafka.client_log import ClientLog

@@ -25,9 +25,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from attrs import define, field
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
-from oncekeeper.envelope import SMALL_BODY_BYTES, TaskBatch
+from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.kafka.admin import Admin, Place
 from oncekeeper.log.kafka.delay_follower import Follower
@@ -63,6 +62,7 @@ from oncekeeper.log.port import (
     Unsent,
 )
 from oncekeeper.log.sealed_parking import results_of
+from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 
 FIND_RECORDS_MAX = 2_000_000
 FIND_S = 10.0

@@ -24,11 +24,9 @@ import msgspec
 from attrs import define, field
 from confluent_kafka import Message
 
-from oncekeeper.cutting import cut_bytes
 from oncekeeper.dedup.ids import Ids, id_text, parse_id
-from oncekeeper.envelope import decode_task
+from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import InvalidTask, LogUnusable
-from oncekeeper.keyring import KeyRing
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
 from oncekeeper.log.kafka.producer import Sender
@@ -36,6 +34,8 @@ from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.topic_rules import Topic, index_is_too_old
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask, Unsent
 from oncekeeper.log.sealed_parking import open_parked, seal_parked, show_parked
+from oncekeeper.message.envelope import decode_task
+from oncekeeper.text.cutting import cut_bytes
 
 T = TypeVar("T")
 

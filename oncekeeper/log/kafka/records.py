@@ -8,7 +8,8 @@ records get.
 A record with an idempotency key has the key between id and body, and its id must be the one that belongs to the
 key.
 
-With encryption, all that follows the id is encrypted (oncekeeper/keyring.py), and Kafka's own key is left out.
+With encryption, all that follows the id is encrypted (oncekeeper/encryption/keyring.py), and Kafka's own key is
+left out.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ from typing import Protocol
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
-from oncekeeper.envelope import (
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing, is_sealed
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.partitioning import ROW_BYTES_MAX
+from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
+from oncekeeper.message.envelope import (
     BATCH_TASKS_MAX,
     BODY_BYTES_MAX,
     UNDECODABLE,
@@ -32,10 +37,6 @@ from oncekeeper.envelope import (
     header_of,
     validate_message,
 )
-from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import NO_KEYS, KeyMissing, KeyRing, is_sealed
-from oncekeeper.log.partitioning import ROW_BYTES_MAX
-from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
 
 _ID = b',"id":"'
 _BODY = b'","body":'

@@ -19,9 +19,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from oncekeeper.encryption.private_files import exposure
 from oncekeeper.errors import LogUnusable
-from oncekeeper.private_files import exposure
-from oncekeeper.text_files import BadText, text_of
+from oncekeeper.text.text_files import BadText, text_of
 
 _log = logging.getLogger("oncekeeper.kafka")
 

@@ -8,9 +8,9 @@ fits into all of them, with room to spare.
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
-from oncekeeper.keyring import KeyRing
+from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.kafka.records import messages
+from oncekeeper.message.envelope import TaskBatch
 
 RECORD_BYTES = 128
 """The most that Kafka adds to a record and its batch."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from oncekeeper.envelope import BODY_BYTES_MAX
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.names import PARTITIONS_MAX
 from oncekeeper.log.port import RESULTS_KEPT_MS
+from oncekeeper.message.envelope import BODY_BYTES_MAX
 
 DAY_MS = 24 * 3600 * 1000
 DELAY_BYTES = 1024

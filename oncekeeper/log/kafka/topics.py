@@ -16,7 +16,6 @@ from collections.abc import Iterable, Mapping
 from confluent_kafka import Message
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.formats import too_new
 from oncekeeper.log.kafka.admin import Admin, Collides
 from oncekeeper.log.kafka.names import PARTITIONS_MAX, QUEUE_DEFAULT, Names
 from oncekeeper.log.kafka.producer import Sender
@@ -34,6 +33,7 @@ from oncekeeper.log.kafka.topic_rules import (
     wished_config,
 )
 from oncekeeper.log.port import LogMissing
+from oncekeeper.message.formats import too_new
 
 PARTITIONS_DEFAULT = 12
 REPLICATION_DEFAULT = 3  # fewer if there are fewer brokers

@@ -6,7 +6,7 @@ import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from oncekeeper.postgres import DEFAULTS, is_clear, split_schema
+from oncekeeper.log.postgresql.urls import DEFAULTS, is_clear, split_schema
 
 
 class PostgresAddress(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ from psycopg.pq.abc import PGresult
 from psycopg.rows import TupleRow
 
 from oncekeeper.log.postgresql.address import PostgresAddress
-from oncekeeper.postgres import end_silent_writers
+from oncekeeper.log.postgresql.urls import end_silent_writers
 
 ANSWER_S = 20.0
 """How long to wait for an answer. A server that is suspended, or whose disk hangs, would keep its clients waiting

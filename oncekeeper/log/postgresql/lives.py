@@ -27,10 +27,10 @@ from pathlib import Path
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.formats import after_format_line
 from oncekeeper.log.delay_table import OFFSETS, SHIFT
 from oncekeeper.log.postgresql.connection import Connection
 from oncekeeper.log.tables.retention import LIFE_MARK
+from oncekeeper.message.formats import after_format_line
 
 MARKS_FORMAT = 1
 LIFE_OFFSETS = 10_000_000

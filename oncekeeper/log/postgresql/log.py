@@ -25,9 +25,8 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.port import READ_ITEMS_MAX, Appended, Item, ParkedTask, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.postgresql.address import PostgresAddress
@@ -35,6 +34,7 @@ from oncekeeper.log.postgresql.connection import NOT_PREPARED, Connection
 from oncekeeper.log.postgresql.lives import STANDS, Marks, Seen, follow_life
 from oncekeeper.log.postgresql.schema import prepare
 from oncekeeper.log.tables.log import TableLog
+from oncekeeper.message.envelope import TaskBatch
 
 _log = logging.getLogger("oncekeeper.log")
 

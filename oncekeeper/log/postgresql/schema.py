@@ -10,7 +10,7 @@ from oncekeeper.log.port import LogMissing
 from oncekeeper.log.postgresql.address import PostgresAddress
 from oncekeeper.log.postgresql.connection import TABLES, Connection
 from oncekeeper.log.postgresql.lives import begin_life
-from oncekeeper.postgres import has_schema, has_table, hiding_schema, missing_right
+from oncekeeper.log.postgresql.urls import has_schema, has_table, hiding_schema, missing_right
 
 FORMAT = 1
 VERSION_MIN = 120_000

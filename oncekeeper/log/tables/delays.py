@@ -12,7 +12,6 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.envelope import TaskBatch
 from oncekeeper.log import delay_table as rows_of
 from oncekeeper.log.delay_port import (
     WAYS,
@@ -28,6 +27,7 @@ from oncekeeper.log.delay_port import (
 )
 from oncekeeper.log.delay_table import SHIFT, Database, Row
 from oncekeeper.log.port import Appended, Fetched, Located, Undecodable
+from oncekeeper.message.envelope import TaskBatch
 
 
 class LogTables(Protocol):

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids, TaskId, united
-from oncekeeper.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 
 KEYS = 500  # how many keys one statement looks up
 

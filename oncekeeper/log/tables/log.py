@@ -7,7 +7,8 @@
 - A task with a number as its id is found by the first id of its batch. The search is short, because no batch has
   more than BATCH_TASKS_MAX tasks. A keyed task is found in ``keys``.
 - ``aside`` has the parked tasks, ``delayed`` the delayed ones (oncekeeper/log/tables/delays.py).
-- With encryption, ``message`` is sealed (oncekeeper/keyring.py), also in ``aside``. The columns beside it are not.
+- With encryption, ``message`` is sealed (oncekeeper/encryption/keyring.py), also in ``aside``. The columns beside
+it are not.
 - ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
   So nobody who looks for parked tasks has to read them, and the tables need no new format.
 
@@ -25,9 +26,8 @@ from typing import Any
 import google_crc32c
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
-from oncekeeper.envelope import BATCH_TASKS_MAX, TaskBatch, decode_row, decode_task, encode_parts, encode_task
+from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.keys import known_keys
@@ -50,6 +50,14 @@ from oncekeeper.log.sealed_parking import open_parked, results_of, seal_parked, 
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
 from oncekeeper.log.tables.retention import Retention
+from oncekeeper.message.envelope import (
+    BATCH_TASKS_MAX,
+    TaskBatch,
+    decode_row,
+    decode_task,
+    encode_parts,
+    encode_task,
+)
 
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once

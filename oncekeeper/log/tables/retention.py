@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from oncekeeper.envelope import decode_ids
+from oncekeeper.encryption.keyring import readable_part
 from oncekeeper.errors import InvalidTask
-from oncekeeper.keyring import readable_part
 from oncekeeper.log.delay_table import SHIFT, Database
+from oncekeeper.message.envelope import decode_ids
 
 ROWS = 200  # read, and deleted, in one transaction
 SPARED_MAX = 10_000

@@ -9,8 +9,8 @@ from typing import Any
 
 import typer.main
 
-from oncekeeper.node.cli.options import seconds
-from oncekeeper.node.cli.program import build
+from oncekeeper.cli.options import seconds
+from oncekeeper.cli.program import build
 from tests.support.reference.text import blocks, codes, line, table
 
 COMMON = ("--json", "--cluster")

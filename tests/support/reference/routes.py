@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from oncekeeper.cluster import ROLES
+from oncekeeper.connection.discovery import ROLES
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import HEALTH, Route
 from oncekeeper.node.http.routes import ROUTES

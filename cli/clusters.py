@@ -1,0 +1,328 @@
+"""`cluster up|down|restart|upgrade|start|recover|restored` and `config show`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Annotated
+
+from typer import Argument, Option, Typer
+
+from oncekeeper.cli.access import environment
+from oncekeeper.cli.connection import connect_directory, directory_of
+from oncekeeper.cli.console import running_link
+from oncekeeper.cli.foreground import run_foreground
+from oncekeeper.cli.machines import files, init, invite, log_settings
+from oncekeeper.cli.options import (
+    AppDirOption,
+    AppOption,
+    DirOption,
+    HistoryOption,
+    JsonOption,
+    KafkaPropertiesOption,
+    KeysOption,
+    LogOption,
+    PartitionsOption,
+    seconds,
+)
+from oncekeeper.cli.output import DONE, FAILED, BadUsage, CliError, note, print_json, print_table, tell
+from oncekeeper.cli.preparing import prepare
+from oncekeeper.cli.starting import (
+    POLL_S,
+    bring_down,
+    has_started,
+    held_locks,
+    output_tail,
+    print_up,
+    report_running,
+    restart_groups,
+    start_detached,
+)
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.__main__ import parse_flags
+from oncekeeper.node.cluster.config import SETTINGS, load_with_origins
+from oncekeeper.node.cluster.config import show as shown
+from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, refuse_taken_ports
+from oncekeeper.node.cluster.incarnation import Incarnations
+from oncekeeper.node.cluster.locks import Locked, is_held, lock_holder
+from oncekeeper.node.cluster.restored import RestoreNote, note_of
+from oncekeeper.node.cluster.supervisor import drain_s, start_node
+
+cluster_app = Typer(no_args_is_help=True)
+cluster_app.command("init")(init)
+cluster_app.command("invite")(invite)
+cluster_app.command("files")(files)
+cluster_app.command("env")(environment)
+config_app = Typer(no_args_is_help=True)
+RanUntilOption = Annotated[
+    str,
+    Option(
+        metavar="TIME",
+        help="When the lost cluster ran last, such as 2027-01-31T09:00:00Z. Tasks that were submitted later are "
+        "not in doubt. A log in PostgreSQL knows it by itself.",
+    ),
+]
+HostOption = Annotated[
+    str, Option(metavar="ADDRESS", help="This machine's address, if the node had another one.")
+]
+
+
+@cluster_app.command("up")
+def up(
+    nodes: Annotated[int | None, Option(help="How many; 3 for a new directory.")] = None,
+    app: AppOption = None,
+    app_dir: AppDirOption = None,
+    log: LogOption = None,
+    partitions: PartitionsOption = None,
+    kafka_properties: KafkaPropertiesOption = None,
+    kafka_replication: Annotated[
+        int | None, Option(help="Copies of each partition; by default as many as brokers, three at most.")
+    ] = None,
+    kafka_acks: Annotated[str | None, Option(help="What a send waits for: all (default), or 1.")] = None,
+    history: HistoryOption = None,
+    keys: KeysOption = None,
+    dir: DirOption = None,
+    detach: Annotated[bool, Option("--detach", help="Return when the cluster takes work.")] = False,
+    restart: Annotated[bool, Option(help="Start again a node that dies.")] = True,
+    tls: Annotated[bool, Option(help="For a new directory: TLS between nodes and for the API.")] = True,
+    console: Annotated[
+        bool | None, Option(help="The web console; by default if you are at a terminal.")
+    ] = None,
+    timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 300.0,
+    json: JsonOption = False,
+) -> int:
+    """Start nodes on this machine; an existing directory is resumed."""
+    if console is None:
+        console = sys.stdout.isatty() and not json
+    directory = directory_of(dir)
+    # Check this before anything is changed, because a running cluster must not get another application.
+    lock = directory / "supervisor.lock"
+    if is_held(lock):
+        raise Locked(
+            f"the cluster in {directory} is up already (its supervisor is process {lock_holder(lock)})"
+        )
+    copies = {"kafka_replication": kafka_replication, "kafka_acks": kafka_acks}
+    given = log_settings(log, partitions, kafka_properties, **copies)
+    cluster = prepare(
+        directory, nodes=nodes, app=app, app_dir=app_dir, log=given, history=history, keys=keys, tls=tls
+    )
+    for name in cluster.here:
+        if not is_held(cluster.node_lock(name)):
+            refuse_taken_ports(cluster, name)
+    if not detach:
+        return run_foreground(cluster, restart=restart, console=console, timeout_s=timeout, as_json=json)
+    if cluster.has_other_machines:
+        start_detached(cluster, restart=restart, console=console, timeout_s=timeout, is_enough=has_started)
+        report_running(cluster, json)
+    else:
+        rows = start_detached(cluster, restart=restart, console=console, timeout_s=timeout)
+        print_up(cluster, rows, json)
+    if console and not json:
+        print(f"console  {running_link(cluster.dir)}")
+    return DONE
+
+
+@cluster_app.command("down")
+def down(
+    dir: DirOption = None,
+    timeout: Annotated[
+        float | None,
+        Option(
+            parser=seconds,
+            help="Time until nodes that do not drain are killed. By default drain_ms_max and 30.",
+        ),
+    ] = None,
+    json: JsonOption = False,
+) -> int:
+    """Let every node drain and stop. Tasks that wait stay in the log."""
+    cluster = open_cluster(directory_of(dir))
+    if timeout is None:
+        # Wait longer than the supervisor does, so that the supervisor kills the nodes, and logs it.
+        # If the machine has no node any more, its supervisor may still run.
+        timeout = max((drain_s(cluster, node) for node in cluster.here), default=0) + 10
+    if not held_locks(cluster):
+        told = {"dir": str(cluster.dir), "stopped": [], "killed": []}
+        tell(told, json, f"nothing is running in {cluster.dir}")
+        return DONE
+    if not json:
+        note(f"draining {', '.join(sorted(held_locks(cluster).keys() - {'supervisor'}))} …")
+    stopped, killed = bring_down(cluster, timeout)
+    told = {"dir": str(cluster.dir), "stopped": stopped, "killed": killed}
+    tell(told, json, f"stopped {', '.join(stopped) or 'the supervisor'}")
+    if killed:
+        note(f"did not drain within {timeout:g} s and were killed: {', '.join(killed)}")
+    return FAILED if killed else DONE
+
+
+@cluster_app.command("restart")
+def restart(
+    rolling: Annotated[
+        bool, Option("--rolling/--at-once", help="One node after the other, so that tasks run meanwhile.")
+    ] = True,
+    dir: DirOption = None,
+    timeout: Annotated[
+        float, Option(parser=seconds, help="Time until each node must take work again.")
+    ] = 120.0,
+    json: JsonOption = False,
+) -> None:
+    """Restart this machine's nodes, for new code or settings."""
+    from oncekeeper.cli.upgrading import replace_former_supervisor  # it imports much
+
+    cluster = open_cluster(directory_of(dir))
+    replace_former_supervisor(cluster, timeout, ignore if json else say)
+    groups = [(node,) for node in cluster.here] if rolling else [cluster.here]
+    restart_groups(cluster, groups, timeout, ignore if json else say)
+    if json:
+        print_json({"dir": str(cluster.dir), "restarted": list(cluster.here)})
+
+
+@cluster_app.command("upgrade")
+def upgrade(
+    finish: Annotated[
+        bool, Option("--finish", help="Let new rules apply. Then there is no way back to the old release.")
+    ] = False,
+    dir: DirOption = None,
+    timeout: Annotated[
+        float, Option(parser=seconds, help="Time until each node must take work again.")
+    ] = 120.0,
+    json: JsonOption = False,
+) -> None:
+    """Restart this machine's nodes with the installed release, one after the other, while tasks run."""
+    from oncekeeper.cli.upgrading import upgrade_nodes  # it imports much
+
+    done = upgrade_nodes(open_cluster(directory_of(dir)), timeout, finish=finish, say=ignore if json else say)
+    if json:
+        print_json(done)
+
+
+def say(text: str) -> None:
+    print(text, flush=True)
+
+
+def ignore(text: str) -> None: ...
+
+
+@cluster_app.command("recover")
+def recover(
+    backup: Annotated[
+        Path | None, Option("--from", metavar="BACKUP", help="By default the ledger of this machine's node.")
+    ] = None,
+    host: HostOption = "",
+    ran_until: RanUntilOption = "",
+    dir: DirOption = None,
+    timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 3600.0,
+    json: JsonOption = False,
+) -> None:
+    """Run again with this machine's nodes, after most nodes or their disks were lost."""
+    from oncekeeper.cli.recovering import recover_cluster  # it imports much
+
+    recover_cluster(directory_of(dir), backup, host, ran_until, timeout, json)
+
+
+@cluster_app.command("restored")
+def restored(
+    nothing_ran: Annotated[
+        bool, Option("--nothing-ran", help="The cluster has not run since the copy was made.")
+    ] = False,
+    dir: DirOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Say that this directory was put back from a copy, where nodes cannot notice it, or that it is a moved one."""
+    from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
+    from oncekeeper.node.pools.evidence import forget, lives
+
+    cluster = open_here(directory_of(dir))
+    if running := sorted(held_locks(cluster)):
+        raise CliError(f"{', '.join(running)} must not run meanwhile: oncekeeper cluster down")
+    homes = (cluster.dir, *map(cluster.node_dir, cluster.here))
+    restore_note = (
+        note_of(cluster.config) if isinstance(cluster, ContainerDirectory) else RestoreNote(cluster.dir)
+    )
+    if nothing_ran:
+        for home in homes:
+            if (home / "incarnation").exists():
+                Incarnations(home).accept()
+        restore_note.remove()
+        said = "nodes take this directory for the original"
+    else:
+        for home in homes:
+            # Delete the work journals. They may be older than the last run of the nodes, and would then prove
+            # that tasks never started which have started.
+            for life in lives(home / "work"):
+                forget(home / "work", life)
+        restore_note.write(wall_ms())
+        said = "at the next start ids begin anew, and tasks that wait here are in doubt: they may have run"
+    tell({"dir": str(cluster.dir), "nothing_ran": nothing_ran}, json, said)
+
+
+@cluster_app.command("start")
+def start(
+    node: Annotated[str, Argument(help="The node, as in `oncekeeper nodes`.")],
+    dir: DirOption = None,
+    timeout: Annotated[float, Option(parser=seconds, help="Time until it must take work.")] = 300.0,
+    json: JsonOption = False,
+) -> None:
+    """Start one node that is down."""
+    cluster = open_cluster(directory_of(dir))
+    refuse_elsewhere(cluster, node)
+    process = start_node(cluster, node)
+    api = connect_directory(cluster.dir)
+    api.keep_only([cluster.peers[node].http])  # another one may be silent
+    deadline = time.monotonic() + timeout
+    said = "it does not answer"
+    while time.monotonic() < deadline:
+        if process.poll() is not None:
+            raise CliError(f"{node} ended with {process.returncode}. It said:\n{output_tail(cluster, node)}")
+        for _, answer in api.ask_each("/v1/node"):
+            if answer is not None:
+                if answer.get("takes_work"):
+                    tell(answer, json, f"{node} takes work (process {answer.get('pid')})")
+                    return
+                said = "it does not take work yet (is there a quorum?)"
+        time.sleep(POLL_S)
+    raise CliError(f"{node} (process {process.pid}) was started, but after {timeout:g} s {said}")
+
+
+def refuse_elsewhere(cluster: ClusterDirectory, node: str) -> None:
+    if node not in cluster.peers:
+        raise BadUsage(f"node={node} is not one of {', '.join(cluster.peers)}")
+    if node in cluster.lost:
+        raise CliError(
+            f"{cluster.node_dir(node)} is gone, so {node} cannot start: oncekeeper node replace {node}"
+        )
+    if node not in cluster.here:
+        host = cluster.peers[node].http.host
+        raise BadUsage(f"node={node} runs on another machine ({host}): run this command there")
+
+
+@config_app.command("show")
+def show(
+    config: Annotated[Path | None, Option(help="A node's TOML file.")] = None,
+    node: Annotated[
+        str, Option(help="Or a node of the data directory; by default this machine's first.")
+    ] = "",
+    dir: DirOption = None,
+    set: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Overrides the file.")] = None,
+    json: JsonOption = False,
+) -> None:
+    """Every setting of a node, its value, and where that came from. Checks it, too."""
+    if config is None:
+        cluster = open_cluster(directory_of(dir))
+        node = node or next(iter(cluster.here or cluster.peers))
+        refuse_elsewhere(cluster, node)
+        config = cluster.config_path(node)
+    loaded = load_with_origins(config, parse_flags(set or []))
+    values = shown(loaded.config)
+    if json:
+        print_json({"config": values, "origins": dict(loaded.origins)})
+        return
+    # Show numbers without thousands separators, so that they can be copied into the file.
+    rows = [(key, _plain(value), loaded.origins[key], SETTINGS[key].doc) for key, value in values.items()]
+    print_table(("setting", "value", "from", "meaning"), rows)
+
+
+def _plain(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return ", ".join(value) if isinstance(value, dict) else str(value)

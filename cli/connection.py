@@ -1,0 +1,146 @@
+"""Sends requests of the command line to the nodes of a cluster, one after the other, until one answers."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import ssl
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from oncekeeper.cli import digits
+from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError
+from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.connection.http import ApiClient, NoReply
+from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
+from oncekeeper.node.cluster.addresses import Address
+
+DEFAULT_DIRECTORY = "oncekeeper-data"
+# The kernel accepts connections for a node that is paused (SIGSTOP). Only a timeout shows that it does not answer.
+TIMEOUT_S = 10.0
+
+
+def directory_of(cluster: str | None) -> Path:
+    """Returns the cluster's data directory. Raises CliError if addresses of nodes were given instead."""
+    named = cluster or os.environ.get("ONCEKEEPER_CLUSTER") or DEFAULT_DIRECTORY
+    if named.startswith(("http://", "https://")):
+        raise BadUsage(f"cluster={named} names addresses; this command needs a data directory")
+    return Path(named).expanduser().absolute()
+
+
+def user_name() -> str:
+    """Returns the name under which this user's acts are recorded. In containers a user often has only a number."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # OSError from Python 3.13 on
+        return f"uid-{os.getuid()}"
+
+
+class Unanswered(CliError):
+    """No node answered. ``maybe``: one of them may have carried out the request nevertheless."""
+
+    def __init__(self, message: str, maybe: bool) -> None:
+        super().__init__(message, UNREACHABLE)
+        self.maybe = maybe
+
+
+class Api:
+    def __init__(
+        self, targets: Sequence[Address | str], token: str, name: str, tls: ssl.SSLContext | None = None
+    ) -> None:
+        """``tls``: the context that checks the nodes' certificates. None if they use HTTP without TLS."""
+        self.name = name
+        self.directory: Path | None = None  # the cluster's data directory, if it is on this machine
+        self.way = ([str(target) for target in targets], token, tls)
+        """How the console reaches the same nodes: HOST:PORT of each, the token, and what checks certificates."""
+        self._nodes = ApiClient(*self.way, name)
+        self._nodes.float_hook = digits.read_number
+
+    def get(self, path: str, **query: object) -> Any:
+        asked = {key: value for key, value in query.items() if value is not None}
+        return self.ask("GET", f"{path}?{urlencode(asked)}" if asked else path)
+
+    def pages(self, path: str, **query: object) -> Iterator[Any]:
+        """Gets one page of a list after the other."""
+        after = ""
+        while after is not None:
+            page = self.get(path, after=after or None, **query)
+            yield page
+            after = page["next"]
+
+    def post(self, path: str, body: object = None, more_s: float = 0.0) -> Any:
+        """``more_s``: how much longer than usual a node may take for the answer."""
+        return self.ask("POST", path, digits.encode(body if body is not None else {}), more_s=more_s)
+
+    def act(self, path: str, more_s: float = 0.0, **body: object) -> Any:
+        """Posts a change in the name of this user."""
+        return self.post(path, {"by": user_name(), **body}, more_s)
+
+    def put(self, path: str, **body: object) -> Any:
+        return self.ask("PUT", path, digits.encode({"by": user_name(), **body}))
+
+    def delete(self, path: str) -> Any:
+        return self.ask("DELETE", f"{path}?{urlencode({'by': user_name()})}")
+
+    def post_lines(self, path: str, lines: list[bytes]) -> Any:
+        return self.ask("POST", path, b"\n".join(lines) + b"\n", "application/x-ndjson")
+
+    def ask(
+        self, method: str, path: str, body: bytes = b"", kind: str = "application/json", more_s: float = 0.0
+    ) -> Any:
+        """Asks one node after the other until one carries out the request, and returns its answer.
+
+        A request may arrive twice. So callers choose the ids of new tasks beforehand.
+        """
+        timeout_s = TIMEOUT_S + more_s
+        try:
+            return self._nodes.ask(
+                method, path, body or None, kind=kind, timeout_s=timeout_s, connect_s=TIMEOUT_S
+            )
+        except Refused as error:
+            raise _refused(error) from None
+        except ClusterUnreachable as error:
+            raise Unanswered(str(error), error.maybe) from None
+
+    def keep_only(self, targets: Sequence[Address]) -> None:
+        self._nodes.addresses = [str(target) for target in targets]
+
+    def ask_each(self, path: str) -> Iterator[tuple[str, Any]]:
+        """Asks every node. Yields each node's address and answer, or None if the node gives no good answer."""
+        for node in self._nodes.addresses:
+            try:
+                reply = self._nodes.ask_one(node, "GET", path, timeout_s=TIMEOUT_S, connect_s=TIMEOUT_S)
+                yield node, reply.document(digits.read_number) if reply.status == 200 else None
+            except (NoReply, ValueError):
+                yield node, None
+
+
+def _refused(error: Refused) -> CliError:
+    text, field = str(error), error.field
+    if error.status == 401:
+        text = f"{text}: the token is not this cluster's (ONCEKEEPER_TOKEN, or the directory's secret)"
+    if field and str(field) not in text:
+        text = f"{field}: {text}"
+    return CliError(text, FAILED, field=field, status=error.status, outcomes=error.answer.get("outcomes"))
+
+
+def connect(cluster: str | Path | None) -> Api:
+    """Finds the cluster and its token, by name, environment or default. It sends nothing yet."""
+    try:
+        found = find_cluster(cluster or None)
+        tls = tls_context(found.ca) if found.urls[0].startswith("https://") else None
+    except NoCluster as error:
+        raise CliError(str(error), UNREACHABLE) from None
+    api = Api(found.addresses, found.token, str(found), tls)
+    api.directory = found.directory
+    return api
+
+
+def connect_directory(directory: Path) -> Api:
+    return connect(directory)
+
+
+def quoted(part: str) -> str:
+    return quote(part, safe="")

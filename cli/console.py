@@ -1,0 +1,218 @@
+"""`console`: prints a link to the web console, and runs the console if none is running."""
+
+from __future__ import annotations
+
+import asyncio
+import json as json_module
+import os
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+from urllib.parse import urlsplit
+
+from typer import Option
+
+from oncekeeper.cli.connection import Api, connect, connect_directory, user_name
+from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json
+from oncekeeper.node.cluster.addresses import is_loopback
+
+if TYPE_CHECKING:
+    from oncekeeper.console.access import Person
+    from oncekeeper.console.settings import Settings
+    from oncekeeper.encryption.keyring import KeyRing
+
+LOOPBACK = "127.0.0.1"
+POLL_S = 0.05
+START_S_MAX = 15.0
+
+
+def console(
+    person: Annotated[
+        str | None, Option("--for", help="Whom the link signs in; by default your user name.")
+    ] = None,
+    view: Annotated[bool, Option("--view", help="The link is for looking only.")] = False,
+    listen: Annotated[
+        str | None, Option(help="HOST:PORT; by default 127.0.0.1 and 8300, or the next free.")
+    ] = None,
+    url: Annotated[str, Option(help="The address that browsers use, if a proxy stands in front.")] = "",
+    link: Annotated[
+        bool, Option("--link", help="Only print a link to the console that runs at --url.")
+    ] = False,
+    settings: Annotated[
+        Path | None, Option(help="A file with sign-in and webhook; by default DIR/console.toml.")
+    ] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+    supervisor: Annotated[int, Option(hidden=True, help="Its pid; ends with it.")] = 0,
+) -> int:
+    """Print a link that opens the web console, signed in. It works once, for ten minutes.
+
+    If no console runs for this cluster, this command runs one, until Ctrl-C.
+    """
+    from oncekeeper.console.access import Person
+    from oncekeeper.node.cluster.directory import CONSOLE_LOCK
+    from oncekeeper.node.cluster.files import ClusterError
+    from oncekeeper.node.cluster.locks import hold_lock, is_held
+
+    if supervisor:
+        import signal
+
+        from oncekeeper.node.cluster.supervisor import die_with
+
+        die_with(supervisor, signal.SIGTERM)
+    api = connect(cluster)
+    directory = api.directory
+    known = _settings(settings, directory)
+    listen, url = listen or known.listen, url or known.url
+    if url and urlsplit(url).scheme not in ("http", "https"):
+        raise BadUsage(f"url={url} must begin with https:// or http://")
+
+    def tell(at: str) -> None:
+        _print_link(api, at, Person(person or user_name(), not view), json)
+
+    if link:
+        if not url:
+            raise BadUsage("url is missing: --link needs the console's --url")
+        tell(url)
+    elif directory is None:
+        _run(api, listen, url, known, tell)
+    elif is_held(directory / CONSOLE_LOCK):
+        tell(running_url(directory))
+    else:
+        with ExitStack() as held:
+            # On a full disk other commands cannot find this console. It serves the person who has started it.
+            needless = () if supervisor else (OSError,)
+            with suppress(*needless):
+                held.enter_context(hold_lock(directory / CONSOLE_LOCK, f"a console of {directory}"))
+
+            def ready(at: str) -> None:
+                try:
+                    _write_place(directory, at)
+                except ClusterError as error:
+                    if supervisor:
+                        raise
+                    note(f"{error}. So other commands do not find this console")
+                if not supervisor:  # its output is a log, where no link should stand
+                    tell(at)
+
+            _run(api, listen, url, known, ready)
+    return DONE
+
+
+def _settings(named: Path | None, directory: Path | None) -> Settings:
+    from oncekeeper.console.settings import FILE, BadSettings, Settings, read_settings
+
+    path = named or (directory / FILE if directory is not None and (directory / FILE).exists() else None)
+    try:
+        return read_settings(path) if path is not None else Settings()
+    except BadSettings as error:
+        raise BadUsage(str(error)) from None
+
+
+def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> None:
+    from oncekeeper.console.access import Signer
+    from oncekeeper.console.nodes import Nodes
+    from oncekeeper.console.server import PORTS, Console, serve
+    from oncekeeper.console.sign_in import Provider
+
+    # First the port of the console that ran here before, so that its address stays the same.
+    host, ports = LOOPBACK, [*(port for port in PORTS if port == _last_port(api.directory)), *PORTS, 0]
+    if listen:
+        named, _, port = listen.rpartition(":")
+        host = named.strip("[]")
+        if not host or not port.isdecimal() or int(port) > 65535:
+            raise BadUsage(f"listen={listen} must be HOST:PORT")
+        ports = [int(port)]
+    if not is_loopback(host) and not url.startswith("https://"):
+        raise BadUsage(
+            f"listen={listen}: beyond this machine the console needs a proxy that speaks TLS, and its address:"
+            " --url https://…"
+        )
+    addresses, token, tls = api.way
+    file, ring = _memory(api.directory)
+    provider = Provider(settings.sign_in, token) if settings.sign_in is not None else None
+    made = Console(
+        Nodes(addresses, token, tls), Signer(token), api.name, url, file, provider, settings.webhook, ring
+    )
+    shown = f"[{host}]" if ":" in host else host
+    try:
+        asyncio.run(serve(made, host, ports, lambda port: ready(url or f"http://{shown}:{port}/")))
+    except OSError as error:
+        raise CliError(f"listen={listen or host}: {error}") from error
+
+
+def _memory(directory: Path | None) -> tuple[Path | None, KeyRing]:
+    """Returns the file with what the console must remember, and the keys that encrypt it."""
+    from oncekeeper.connection.discovery import find_cluster
+    from oncekeeper.encryption.keyring import NO_KEYS
+    from oncekeeper.errors import LogUnusable
+    from oncekeeper.log.plugins import ring_of
+
+    log = find_cluster(directory).log if directory is not None else None
+    if directory is None or log is None:
+        return None, NO_KEYS
+    try:
+        return directory / "console.db", ring_of(log)
+    except LogUnusable as error:
+        note(f"{error}. So this console forgets notes and searches when it ends")
+        return None, NO_KEYS
+
+
+def _print_link(api: Api, url: str, person: Person, as_json: bool) -> None:
+    made = link_to(api, url, person)
+    if as_json:
+        print_json({"url": url, "link": made, "for": person.name, "may_act": person.may_act})
+        return
+    print(made, flush=True)
+    note("The link works once, for ten minutes.")
+
+
+def link_to(api: Api, url: str, person: Person) -> str:
+    from oncekeeper.console.access import Signer
+
+    return f"{url.rstrip('/')}/#/login/{Signer(api.way[1]).link(person)}"
+
+
+def running_link(directory: Path) -> str:
+    """Returns a link for the user of this process to the console that runs for this directory."""
+    from oncekeeper.console.access import Person
+
+    return link_to(connect_directory(directory), running_url(directory), Person(user_name()))
+
+
+# --- where the console of a data directory listens ----------------------------------------------------------
+
+
+def _write_place(directory: Path, url: str) -> None:
+    from oncekeeper.node.cluster.files import write_atomically
+
+    write_atomically(directory / "console.json", json_module.dumps({"url": url, "pid": os.getpid()}) + "\n")
+
+
+def _read_place(directory: Path) -> dict[str, Any]:
+    try:
+        found = json_module.loads((directory / "console.json").read_text("utf-8"))
+    except (OSError, ValueError):
+        return {}
+    return found if isinstance(found, dict) else {}
+
+
+def _last_port(directory: Path | None) -> int | None:
+    return urlsplit(str(_read_place(directory).get("url", ""))).port if directory is not None else None
+
+
+def running_url(directory: Path) -> str:
+    """Returns the address of the console that runs for this directory. Waits if it has just been started."""
+    from oncekeeper.node.cluster.directory import CONSOLE_LOCK
+    from oncekeeper.node.cluster.locks import lock_holder
+
+    deadline = time.monotonic() + START_S_MAX
+    while True:
+        place = _read_place(directory)
+        if place.get("pid") and place["pid"] == lock_holder(directory / CONSOLE_LOCK):
+            return str(place["url"])
+        if time.monotonic() > deadline:
+            raise CliError(f"the console has not started; see {directory / 'console.log'}")
+        time.sleep(POLL_S)

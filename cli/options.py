@@ -1,0 +1,73 @@
+"""Options that several commands take."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from typer import BadParameter, Option
+
+from oncekeeper.text.units import duration_ms
+
+
+def seconds(given: str | float) -> float:
+    """The parser of options that take a duration: 90, 90s or 1m30s."""
+    try:
+        return duration_ms(given) / 1000
+    except ValueError as error:
+        try:
+            return float(given)  # such as 1e3 or inf
+        except ValueError:
+            raise BadParameter(str(error)) from None
+
+
+def iso_text(typed: str) -> str:
+    """Returns a time as ISO 8601 has it, also if it was copied from ``why``: 2026-12-24 18:00:00.000 UTC."""
+    text = typed.strip()
+    return text[:-3].rstrip() + "Z" if text.upper().endswith("UTC") else text
+
+
+JsonOption = Annotated[bool, Option("--json", help="Exactly one JSON document on standard output.")]
+ClusterOption = Annotated[
+    str | None,
+    Option(
+        "--cluster",
+        "-c",
+        envvar="ONCEKEEPER_CLUSTER",
+        show_envvar=True,
+        help="A data directory of this machine, or node addresses (http://HOST:PORT,…). "
+        "By default ./oncekeeper-data.",
+    ),
+]
+DirOption = Annotated[
+    str | None,
+    Option(
+        "--dir", "--cluster", help="The data directory. By default ONCEKEEPER_CLUSTER or ./oncekeeper-data."
+    ),
+]
+AppOption = Annotated[str | None, Option("--app", help="MODULE:APP whose handlers run.")]
+AppDirOption = Annotated[
+    Path | None, Option("--app-dir", help="Where MODULE is; by default the current directory.")
+]
+LogOption = Annotated[
+    str | None,
+    Option(
+        "--log",
+        help="The task log: embedded, postgresql://USER@HOST/DATABASE, or kafka://HOST:PORT,…/PREFIX.",
+    ),
+]
+PartitionsOption = Annotated[
+    int | None,
+    Option("--partitions", help="Of a new task log; on Kafka, of each queue's topic. 12 by default."),
+]
+KafkaPropertiesOption = Annotated[
+    Path | None,
+    Option("--kafka-properties", help="For a new directory: a file of librdkafka settings (TLS, SASL)."),
+]
+KeysOption = Annotated[
+    str | None,
+    Option("--keys", help="Encrypts tasks with these keys: file:PATH, env:VARIABLE or command:COMMAND."),
+]
+HistoryOption = Annotated[
+    str | None, Option("--history", help="PostgreSQL for the history, too: postgresql://USER@HOST/DATABASE.")
+]

@@ -1,0 +1,119 @@
+"""Prints the results of commands: text and tables for people, or one JSON document for programs."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from oncekeeper.text.cutting import cut
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+DONE = 0
+FAILED = 1
+BAD_USAGE = 2
+UNREACHABLE = 3
+UNKNOWN = 4  # a submit whose answer was lost: the tasks may have been stored
+INTERRUPTED = 130  # 128 + SIGINT, as in shells; typer returns it after Ctrl-C
+
+CELL_CHARS_MAX = 10_000
+"""The time that rich needs to fold a word grows with the square of its length, and a body may have megabytes."""
+
+# What a terminal would obey instead of showing it, and what changes the direction or the lines of a text. Lone
+# surrogates stand for bytes that are no UTF-8.
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def printable(text: str) -> str:
+    """Returns the text with control characters written out as in JSON, except for line feeds and tabs.
+
+    Errors, keys, names and printed output come from handlers and from strangers."""
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text.replace("\r\n", "\n"))
+
+
+def one_line(text: str) -> str:
+    """Like ``printable``, for a text that must not seem to be several lines of ours."""
+    return printable(text).replace("\n", "\\n")
+
+
+class CliError(Exception):
+    """Ends the command with a message and an exit code."""
+
+    def __init__(self, message: str, code: int = FAILED, **details: object) -> None:
+        super().__init__(message)
+        self.code = code
+        self.details = details
+
+
+class BadUsage(CliError):
+    """The command line names something that is wrong, or lacks something."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, BAD_USAGE)
+
+
+def print_json(document: object) -> None:
+    sys.stdout.write(printable(_json_text(document)) + "\n")
+    sys.stdout.flush()
+
+
+def tell(answer: object, as_json: bool, text: str) -> None:
+    """Prints the answer for programs, or the text for people."""
+    if as_json:
+        print_json(answer)
+    else:
+        print(printable(text))
+
+
+def console(*, for_errors: bool = False) -> Console:
+    from rich.console import Console
+
+    made = Console(stderr=for_errors, highlight=False)
+    if not made.is_terminal:
+        made.width = 200  # a pipe has no width, and cut lines could not be searched with grep
+    return made
+
+
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+    console().print(table_of(columns, rows))
+
+
+def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
+    """Makes a table. Columns whose names end in ``#`` are numbers and aligned to the right."""
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for name in columns:
+        table.add_column(name.rstrip("#"), justify="right" if name.endswith("#") else "left", overflow="fold")
+    for row in rows:
+        # Text and not str: rich would take brackets in a body or an error for markup.
+        table.add_row(*(Text(printable(cut(cell_text(cell), CELL_CHARS_MAX))) for cell in row))
+    return table
+
+
+def cell_text(cell: object) -> str:
+    if cell is None:
+        return "-"
+    if isinstance(cell, bool):
+        return "yes" if cell else "no"
+    if isinstance(cell, int):
+        return f"{cell:,}"
+    if isinstance(cell, dict | list):
+        return _json_text(cell)
+    return str(cell)
+
+
+def _json_text(value: object) -> str:
+    from oncekeeper.cli import digits  # not at the top: `oncekeeper --help` would wait for msgspec
+
+    return digits.encode(value).decode()
+
+
+def note(text: str) -> None:
+    """Prints a text for people to standard error, so that it never mixes with the results."""
+    print(printable(text), file=sys.stderr, flush=True)

@@ -1,0 +1,207 @@
+"""Makes or opens the data directory of a cluster, and checks what its nodes need before any of them starts."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from oncekeeper.cli.output import BadUsage, CliError, note
+from oncekeeper.encryption.key_source import Source
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.plugins import open_place
+from oncekeeper.node.cluster.bundles import deployed_code, read_public_keys
+from oncekeeper.node.cluster.config import check_app, check_history, load_config, refuse_shown_password
+from oncekeeper.node.cluster.directory import (
+    ClusterDirectory,
+    change_shared,
+    create,
+    exists,
+    open_cluster,
+    refuse_nodeless,
+)
+from oncekeeper.node.cluster.locks import hold_lock
+from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.history.model import HistoryAway
+
+OUTPUT_LINES = 12
+"""How much of a program's output is shown if it fails."""
+
+CHECK_APP = """
+import sys
+from pathlib import Path
+from oncekeeper import ApplicationError, load_app
+from oncekeeper.declarations.includes import forgotten, import_trace
+try:
+    load_app(sys.argv[1], Path(sys.argv[2]))
+    for module in forgotten(sys.argv[1], Path(sys.argv[2])):
+        print("forgotten:", module)
+except ApplicationError as error:
+    print(error, import_trace(error), sep="\\n", file=sys.stderr)
+    sys.exit(1)
+"""
+
+
+def as_named(app_dir: Path | None) -> Path:
+    """Returns the absolute path of the application's directory, by default the current one. Links in it are kept,
+    so that nodes follow a link such as ``current`` when it is moved to a new release."""
+    entered = Path(os.environ.get("PWD", ""))  # the shell's name for the current directory has its links
+    start = entered if entered.is_absolute() and entered.resolve() == Path.cwd() else Path.cwd()
+    path = start / (app_dir or "")
+    shortened = Path(os.path.normpath(path))
+    return shortened if shortened.resolve() == path.resolve() else path.resolve()  # ".." may follow a link
+
+
+def check_application(app: str, app_dir: Path) -> None:
+    """Imports the application in a process of its own. Raises CliError if that fails,
+    before anything is started."""
+    check_app(app)
+    command = [sys.executable, "-P", "-c", CHECK_APP, app, str(app_dir)]
+    tried = subprocess.run(command, capture_output=True, text=True, env=child_environment(), check=False)
+    if tried.returncode:
+        lines = tried.stderr.strip().splitlines()[-OUTPUT_LINES:]
+        raise CliError(
+            f"app={app} cannot be loaded from {app_dir}; nothing was started:\n  " + "\n  ".join(lines)
+        )
+    # The application may print, too.
+    said = (line.partition("forgotten: ") for line in tried.stdout.splitlines())
+    if modules := [module for before, mark, module in said if mark and not before]:
+        note(
+            f"nodes will not know the tasks in {', '.join(modules)}, because nothing imports them. Name them "
+            f"in the application: App(…, include={json.dumps(modules)})"
+        )
+
+
+def have_deployed_code(cluster: ClusterDirectory) -> bool:
+    """Whether this machine's nodes need no installed application. Each has tried its code when it was deployed."""
+    runs = []
+    for node in cluster.here:
+        keys = read_public_keys(load_config(cluster.config_path(node)).deploy_keys)
+        runs.append(deployed_code(cluster.node_dir(node), keys, cluster.cluster_id))
+    if any(runs):
+        note(
+            f"the nodes run {max(runs)}, which was deployed, and not the application that is installed here. To "
+            "change to that one: oncekeeper deploy --installed"
+        )
+    return all(runs)
+
+
+def prepare(
+    directory: Path,
+    *,
+    nodes: int | None = None,
+    hosts: Sequence[str] = (),
+    app: str | None,
+    app_dir: Path | None,
+    log: Mapping[str, object],
+    history: str | None = None,
+    keys: str | None = None,
+    tls: bool = True,
+) -> ClusterDirectory:
+    """Makes the data directory, or opens the one that is there. Changes its application, or where its history goes
+    and its keys come from, if others are named. ``hosts``: the machines of a new cluster, if it has several."""
+    refuse_shown_password({"history": history})
+    given = {"history": history, "encryption_keys": None if keys is None else check_keys(keys)}
+    changes: dict[str, object] = {name: value for name, value in given.items() if value is not None}
+    if not exists(directory):
+        if not app:
+            raise BadUsage(f"app is missing: {directory} is new, so say --app MODULE:APP")
+        from_dir = as_named(app_dir)
+        check_application(app, from_dir)
+        is_new = not directory.exists()
+        cluster = create(
+            directory,
+            nodes=nodes or (0 if hosts else 3),
+            hosts=hosts,
+            app=app,
+            app_dir=from_dir,
+            log_settings={**log, **changes},
+            tls=tls,
+            http_tls=tls,
+        )
+        try:
+            open_log(cluster)
+            if history:
+                open_history(history, cluster)
+        except (LogUnusable, CliError):
+            if is_new:
+                shutil.rmtree(directory)
+            raise
+        return cluster
+    cluster = open_cluster(directory)
+    refuse_nodeless(cluster)
+    for node in cluster.lost:
+        note(
+            f"{cluster.node_dir(node)} is gone, so {node} cannot start. Then: oncekeeper node replace {node}"
+        )
+    _refuse_other_log(cluster, log)
+    if nodes is not None and nodes != len(cluster.peers):
+        raise BadUsage(
+            f"nodes={nodes}: {directory} has {len(cluster.peers)} nodes; start them, and then change that by: "
+            "oncekeeper node add, or node remove NODE"
+        )
+    wanted = app or cluster.app
+    from_dir = as_named(app_dir) if app or app_dir else cluster.app_dir
+    for node in cluster.here:
+        load_config(cluster.config_path(node))  # raise errors of the configuration before any node is started
+    if not have_deployed_code(cluster) or app or app_dir:
+        check_application(wanted, from_dir)
+    if history:
+        check_history(history)
+        open_history(history, cluster)
+    if (wanted, from_dir) != (cluster.app, cluster.app_dir):
+        changes |= {"app": wanted, "app_dir": str(from_dir)}
+    if changes:
+        # Take the lock, because a supervisor that was started meanwhile has started its nodes with the old
+        # settings.
+        with hold_lock(cluster.supervisor_lock, f"a supervisor of {cluster.dir}"):
+            cluster = change_shared(cluster.dir, changes)
+    if keys is not None:
+        open_log(cluster)
+    return cluster
+
+
+def check_keys(text: str) -> str:
+    """Returns the same source of keys, with an absolute path. Raises CliError if it has no key."""
+    if not text:
+        raise BadUsage(
+            "keys: what is encrypted needs them. To encrypt nothing new: oncekeeper keys use plain"
+        )
+    source = Source.parse(text, Path.cwd())
+    source.read()
+    return str(source)
+
+
+def open_log(cluster: ClusterDirectory) -> None:
+    """Makes the task log, or checks the one that is there,
+    so that the user sees errors at once and not in a node's log."""
+    place = load_config(cluster.config_path(cluster.here[0])).log_place
+    open_place(msgspec.structs.replace(place, index_dir=None), create=True).close()
+
+
+def open_history(url: str, cluster: ClusterDirectory) -> None:
+    """Makes the tables for the history in PostgreSQL, or checks those that are there."""
+    from oncekeeper.node.history import postgres  # it needs psycopg
+
+    try:
+        postgres.open_history(url, cluster.cluster_id).close()
+    except HistoryAway as error:
+        raise CliError(str(error)) from error
+
+
+def _refuse_other_log(cluster: ClusterDirectory, log: Mapping[str, object]) -> None:
+    config = load_config(cluster.config_path(cluster.here[0]))
+    for name, value in log.items():
+        standing = getattr(config, name)
+        if value != standing:
+            raise BadUsage(
+                # Not the value, which may have a password.
+                f"{name} cannot be changed: {cluster.dir} was made with {name}={standing}, and its tasks are in "
+                "that log"
+            )

@@ -1,0 +1,211 @@
+"""Lists all commands, runs one, and turns errors into messages and exit codes.
+
+Only the module of the wanted command is imported. ``oncekeeper --help`` reads the table below.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from importlib import import_module
+from itertools import pairwise
+from typing import Annotated, Any
+
+import typer
+from typer import Option
+
+from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, INTERRUPTED, CliError, note, print_json
+from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
+
+COMMANDS = {
+    # name: (module of this folder : its typer.Typer or function, help text)
+    "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
+    "dev": ("dev:dev", "Run one node while you write code: it follows your changes, and keeps no data."),
+    "logs": ("logs:logs", "What this machine's nodes and their handlers say."),
+    "status": ("status:status", "Tasks by state."),
+    "attention": ("status:attention", "What needs a person, and the command that helps."),
+    "errors": ("status:errors", "Why tasks failed, by cause."),
+    "nodes": ("status:nodes", "The nodes: pid, role, term, applied index, addresses."),
+    "wait": ("status:wait", "Wait for the cluster. Suspects may remain, and are counted."),
+    "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),
+    "task": ("tasks:task_app", "Single tasks."),
+    "why": ("tasks:why", "The whole story of one task."),
+    "suspect": ("suspects:suspect_app", "Tasks whose holder was lost before they were settled."),
+    "queue": ("queues:queue_app", "Queues: their limits, and whether they are consumed."),
+    "handlers": ("queues:list_handlers", "The handlers, and whether their tasks are short or long."),
+    "schedule": ("schedules:schedule_app", "Tasks at set times."),
+    "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
+    "console": ("console:console", "The web console: prints a link that opens it, signed in."),
+    "node": ("machines:node_app", "Join a cluster with this machine, or run one node in the foreground."),
+    "backup": ("backups:backup_app", "Backups of a running cluster."),
+    "config": ("clusters:config_app", "A node's configuration."),
+    "access": ("access:access_app", "People and programs with a key of their own."),
+    "token": ("access:token", "A token that may do less than the cluster's own."),
+    "metrics": ("access:metrics", "The part of prometheus.yml that scrapes this cluster."),
+    "certs": ("certs:certs_app", "The cluster's certificates."),
+    "keys": ("keys:keys_app", "The keys that encrypt tasks."),
+}
+START_NODES = frozenset({"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start"})
+"""Commands that need Linux."""
+NEED_POSIX = frozenset({"backup", "certs", "cluster", "config", "console", "dev", "logs", "node"})
+"""Commands that work with the files of nodes, which Windows cannot have."""
+PLUGINS = "oncekeeper.commands"
+"""The entry point group for commands of other packages. An entry point is a typer.Typer (a group) or a
+function (a command). ``oncekeeper --help`` imports all these modules, so they should import most other
+modules inside their functions."""
+
+# The base class of all errors about a wrong command line. Its module has another name in each version of typer.
+USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
+
+
+def build(asked: str | None = None) -> typer.Typer:
+    """Returns the program with the command that was asked for; all others have only a name and a summary.
+
+    ``asked``: "" for no command, None for all of them.
+    """
+    program = typer.Typer(
+        name="oncekeeper",
+        context_settings={"help_option_names": ["--help", "-h"]},
+        pretty_exceptions_enable=False,
+        # The list of all commands is plain text, because importing Rich would double the time that it takes.
+        rich_markup_mode=None if asked == "" else "rich",
+    )
+    program.callback()(_options)
+    for name, (place, text) in COMMANDS.items():
+        if asked in (None, name):
+            module, _, attribute = place.partition(":")
+            _add(program, name, getattr(import_module(f"{__package__}.{module}"), attribute), help=text)
+        else:
+            _add(program, name, _not_asked_for, short_help=text)
+    if asked not in COMMANDS:
+        from importlib.metadata import entry_points
+
+        for each in sorted(entry_points(group=PLUGINS), key=lambda one: one.name):
+            command = each.load()
+            if asked == "":
+                _add(program, each.name, _not_asked_for, short_help=_help_text(command))
+            else:
+                _add(program, each.name, command)
+    return program
+
+
+def _show_version(wanted: bool) -> None:
+    if wanted:
+        from importlib.metadata import version
+
+        print(version("oncekeeper"))
+        raise typer.Exit
+
+
+def _options(
+    version: Annotated[
+        bool, Option("--version", callback=_show_version, is_eager=True, help="Show the installed version.")
+    ] = False,
+) -> None:
+    """Tasks that take effect exactly once."""
+
+
+def _add(program: typer.Typer, name: str, command: Any, **texts: Any) -> None:
+    if isinstance(command, typer.Typer):
+        program.add_typer(command, name=name, **texts)
+    else:
+        program.command(name, **texts)(command)
+
+
+def _not_asked_for() -> None:
+    """Stands for a command in the list of all."""
+
+
+def _help_text(command: Any) -> str:
+    text = command.info.help if isinstance(command, typer.Typer) else command.__doc__
+    return text if isinstance(text, str) else ""
+
+
+def _asked(arguments: list[str]) -> str | None:
+    """Returns the name of the command that was typed, or "" if there is none.
+    Returns None if a shell asks for completions."""
+    if "_ONCEKEEPER_COMPLETE" in os.environ:
+        return None
+    return next((each for each in arguments if not each.startswith("-")), "")
+
+
+def _refuse_other_bytes(arguments: list[str]) -> None:
+    """Paths may be any bytes, but all other arguments end in JSON."""
+    for before, each in pairwise(["", *arguments]):
+        is_text = not any("\udc80" <= character <= "\udcff" for character in each)
+        if not is_text and not os.path.lexists(each.rpartition("=")[2]):
+            shown = ascii(os.fsencode(each)[:80])[1:]
+            raise CliError(
+                f"{before} {shown} is not UTF-8: check the terminal's encoding".lstrip(), BAD_USAGE
+            )
+
+
+def _refuse_other_systems(arguments: list[str]) -> None:
+    words = [each for each in arguments if not each.startswith("-")]
+    names = {" ".join(words[:1]), " ".join(words[:2])}
+    if (names & START_NODES and not IS_LINUX) or (names & NEED_POSIX and not IS_POSIX):
+        raise CliError(NEEDS_LINUX)
+
+
+def run(arguments: list[str]) -> int:
+    as_json = "--json" in arguments
+    try:
+        _refuse_other_bytes(arguments)
+        _refuse_other_systems(arguments)
+        code = build(_asked(arguments))(arguments or ["--help"], standalone_mode=False)
+        sys.stdout.flush()
+    except CliError as error:
+        return _fail(as_json, str(error), error.code, error.details)
+    except USAGE_ERROR as error:
+        return _fail(as_json, _usage_text(error, as_json), BAD_USAGE)
+    except (KeyboardInterrupt, typer.Abort):
+        return _fail(as_json, "interrupted", INTERRUPTED)
+    except BrokenPipeError:
+        # The program that reads our output (head, less) has ended. Without this,
+        # Python would print an error at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return FAILED
+    except Exception as error:
+        meant = _meaning(error)
+        if meant is None:
+            raise  # a bug in the program: show the traceback
+        return _fail(as_json, str(error), *meant)
+    if code == INTERRUPTED:
+        return _fail(as_json, "interrupted", INTERRUPTED)
+    if not arguments:
+        return BAD_USAGE  # no command was given, so the list of all commands was shown
+    return code if isinstance(code, int) else DONE
+
+
+_NOT_OURS = frozenset((errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EIO))
+"""Errors of the disk, or of missing rights. Their text names the file."""
+
+
+def _meaning(error: Exception) -> tuple[int, dict[str, object]] | None:
+    """Returns the exit code and the details for an error that the product raises on purpose,
+    and None for others."""
+    # Import these only here, because a command that succeeds does not need them.
+    from oncekeeper.errors import OncekeeperError
+    from oncekeeper.node.cluster.addresses import ConfigError
+    from oncekeeper.node.cluster.files import ClusterError
+
+    if isinstance(error, ConfigError):
+        return BAD_USAGE, {"field": error.field}
+    if isinstance(error, OSError) and error.filename and error.errno in _NOT_OURS:
+        return FAILED, {}
+    return (FAILED, {}) if isinstance(error, (ClusterError, OncekeeperError)) else None
+
+
+def _usage_text(error: Any, as_json: bool) -> str:
+    text = str(error.format_message())
+    context = getattr(error, "ctx", None)
+    return text if as_json or context is None else f"{text}\nTry: {context.command_path} --help"
+
+
+def _fail(as_json: bool, message: str, code: int, details: dict[str, object] | None = None) -> int:
+    if as_json:
+        print_json({"error": message, **{key: value for key, value in (details or {}).items() if value}})
+    else:
+        note(f"error: {message}")
+    return code

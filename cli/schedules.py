@@ -1,0 +1,121 @@
+"""`schedule put|list|show|pause|resume|delete|fire`."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Any
+
+from typer import Argument, Option, Typer
+
+from oncekeeper.cli.connection import connect, quoted
+from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
+from oncekeeper.cli.submit import body_of, duration_ms
+
+schedule_app = Typer(no_args_is_help=True)
+NameArgument = Annotated[str, Argument(metavar="NAME")]
+
+
+CatchUp = StrEnum("CatchUp", "NONE LATEST ALL")
+
+
+@schedule_app.command("put")
+def put(
+    name: NameArgument,
+    handler: Annotated[str, Option(help="As in shop.report.")],
+    cron: Annotated[str | None, Option(help="Five fields, as in '0 9 * * mon-fri'.")] = None,
+    every: Annotated[str | None, Option(help="An interval, as in 10s or 1h30m.")] = None,
+    tz: Annotated[
+        str | None, Option(help="The time zone of --cron, as in Europe/Berlin; UTC if not given.")
+    ] = None,
+    body: Annotated[str | None, Option(help="A JSON object: the handler's arguments.")] = None,
+    queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
+    ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
+    catch_up: Annotated[CatchUp, Option(help="What becomes of firings that were missed.")] = CatchUp.LATEST,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Make a schedule, or change it. It fires for times after now."""
+    if (cron is None) == (every is None):
+        raise BadUsage("give either --cron or --every")
+    from oncekeeper.schedules import misleading_step
+
+    if misleading := misleading_step(cron or ""):
+        note(f"warning: {misleading}")
+    wanted = {
+        "schedule": cron if cron is not None else f"every {every}",
+        "handler": handler,
+        "body": body_of(body),
+        "catch_up": catch_up.value,
+        "tz": tz,
+        "queue": queue,
+        "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
+    }
+    wanted = {field: value for field, value in wanted.items() if value is not None}
+    _tell_next(connect(cluster).put(_path(name), **wanted), json, "is put")
+
+
+@schedule_app.command("list")
+def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """All schedules, and when each fires next."""
+    answer = connect(cluster).get("/v1/schedules")
+    if json:
+        print_json(answer)
+        return
+    columns = ["name", "schedule", "tz", "handler", "catch_up", "owner", "paused", "last", "next"]
+    columns += ["fired#", "missed#"]
+    rows = answer["schedules"]
+    print_table(columns, [[row[column.rstrip("#")] for column in columns] for row in rows])
+    for row in rows:
+        if row["error"]:
+            note(f"{row['name']}: {row['error']}")
+
+
+@schedule_app.command("show")
+def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """One schedule."""
+    answer = connect(cluster).get(_path(name))
+    if json:
+        print_json(answer)
+    else:
+        rows = [(key, str(value)) for key, value in answer.items() if value is not None]
+        print_table(("field", "value"), rows)
+
+
+@schedule_app.command("pause")
+def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """Fire no more; what has fired still runs."""
+    tell(connect(cluster).act(f"{_path(name)}/pause"), json, f"schedule {name} is paused")
+
+
+@schedule_app.command("resume")
+def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """Fire again, from now on."""
+    _tell_next(connect(cluster).act(f"{_path(name)}/resume"), json, "is resumed")
+
+
+@schedule_app.command("delete")
+def delete(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """Delete a schedule that was put by hand; what has fired still runs."""
+    answer = connect(cluster).delete(_path(name))
+    tell(answer, json, f"schedule {name} is deleted")
+
+
+@schedule_app.command("fire")
+def fire(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """Run a schedule's task once more, now."""
+    api = connect(cluster)
+    # Choose the id first. Then the request can be repeated if there is no answer,
+    # and the task still runs only once.
+    start = api.post("/v1/ids", {"count": 1})["start"]
+    answer = api.act(f"{_path(name)}/fire", id=str(start))
+    tell(answer, json, answer["id"])
+
+
+def _path(name: str) -> str:
+    return f"/v1/schedules/{quoted(name)}"
+
+
+def _tell_next(answer: dict[str, Any], as_json: bool, otherwise: str) -> None:
+    coming = f"fires next at {answer['next']}" if answer["next"] else otherwise
+    tell(answer, as_json, f"schedule {answer['name']} {coming}")

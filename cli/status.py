@@ -1,0 +1,264 @@
+"""`nodes`, `attention`, `errors`, `status` and `wait`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Annotated, Any
+
+import msgspec
+from typer import Option
+
+from oncekeeper.cli.connection import Api, connect
+from oncekeeper.cli.options import ClusterOption, JsonOption, seconds
+from oncekeeper.cli.output import (
+    DONE,
+    FAILED,
+    UNREACHABLE,
+    BadUsage,
+    CliError,
+    console,
+    note,
+    one_line,
+    print_json,
+    print_table,
+)
+from oncekeeper.message.times import duration_text
+from oncekeeper.node.telemetry.stall import WAY_OUT, Stall, told
+
+STATES = ("waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled")
+UNFINISHED = ("waiting", "delayed", "running")
+POLL_S = 0.1
+# How long the cluster may give no answer while we wait. This is longer than the election
+# of a leader on a busy machine.
+SILENCE_S_MAX = 15.0
+
+
+def nodes(cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    answer = connect(cluster).get("/v1/nodes")
+    if json:
+        print_json(answer)
+    else:
+        print_nodes(answer["nodes"])
+
+
+def print_nodes(rows: Sequence[dict[str, Any]]) -> None:
+    columns = ["node", "pid", "role", "term#", "applied#", "takes work", "running#", "http", "raft", ""]
+    cells: list[tuple[object, ...]] = []
+    for row in rows:
+        if row.get("up"):
+            pid = str(row["pid"])  # so that it has no thousands separators
+            told = (
+                row[name]
+                for name in ("role", "term", "applied_index", "takes_work", "running", "http", "raft")
+            )
+            cells.append((row["node"], pid, *told, "; ".join(row.get("notes") or ())))
+        else:
+            cells.append((row["node"], "-", "down", *[None] * 4, row.get("http"), None, row.get("error")))
+    if any(row.get("code") for row in rows):
+        columns.insert(-1, "code")
+        cells = [(*cell[:-1], row.get("code"), cell[-1]) for cell, row in zip(cells, rows, strict=True)]
+    print_table(columns, cells)
+    known = {row["node"]: row.get("ledger_version_known", 1) for row in rows if row.get("up")}
+    version = max((row.get("ledger_version", 1) for row in rows if row.get("up")), default=0)
+    if known and version < max(known.values()):
+        behind = [row["node"] for row in rows if known.get(row["node"], 0) <= version]
+        if behind:  # otherwise the leader raises the version within seconds
+            note(f"the ledger has version {version}: version {version + 1} waits for {' and '.join(behind)}")
+
+
+def attention(cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    answer = connect(cluster).get("/v1/attention")
+    if json:
+        print_json(answer)
+        return
+    for need in answer["needs"]:
+        print(one_line(need["title"]) + (f" ({_since(need['since'])})" if need["since"] else ""))
+        print(f"    {one_line(need['command'])}")
+        if need["detail"]:
+            print(f"    {one_line(need['detail'])}")
+    if not answer["needs"]:
+        print("nothing needs you")
+
+
+def _since(since: str | int) -> str:
+    if isinstance(since, str):
+        return f"since {since}"
+    unit_ms = 60_000 if since > 120_000 else 1_000
+    return f"for {duration_text(max(1, since // unit_ms) * unit_ms)}"
+
+
+def errors(
+    hours: Annotated[int, Option(help="How far to look back.")] = 24,
+    limit: Annotated[int, Option(help="At most so many causes.")] = 50,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    answer = connect(cluster).get("/v1/errors", hours=hours, limit=limit)
+    if json:
+        print_json(answer)
+        return
+    rows = []
+    for row in answer["errors"]:
+        dead = f"{row['dead']:,}{'+' * row['dead_more']}"
+        rows.append(
+            (row["cause"], row["failed"], dead, row["last"], ", ".join(row["handlers"]), row["title"])
+        )
+    if rows:
+        print_table(("cause", "failed#", "dead#", "last", "handlers", "error"), rows)
+    else:
+        print(f"no task has failed in {hours} hours")
+    if answer["unreachable"]:
+        note(f"{', '.join(answer['unreachable'])} did not answer: failures there may be missing")
+    if any(row["dead"] for row in answer["errors"]):
+        note("retry the dead ones of a cause: oncekeeper task retry --cause CAUSE")
+
+
+def status(
+    local: Annotated[bool, Option("--local", help="Of one node alone, without asking the others.")] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    answer = connect(cluster).get("/v1/status", local=1 if local else None)
+    if json:
+        print_json(answer)
+    elif local:
+        rows = [(key, value) for key, value in answer.items() if value not in (None, [], {})]
+        print_table(("field", "value"), rows)
+    else:
+        # Without a quorum no node owns a partition, so nobody knows which of the log's tasks have ended.
+        counts = answer["tasks"] | ({} if answer["fresh"] else dict.fromkeys(UNFINISHED, "unknown"))
+        print_table(("state", "tasks#"), [(state, counts[state]) for state in STATES])
+        for text in _remarks(answer):
+            note(text)
+
+
+def _remarks(answer: dict[str, Any]) -> Iterator[str]:
+    if answer["held"]:
+        yield f"{answer['held']:,} suspects wait for a human: oncekeeper suspect list"
+    yield from _stuck(answer)
+    for row in answer["nodes"]:
+        if row.get("lacks"):
+            unseen = ", so more tasks may wait than are counted here" if row["lacks"] == "log" else ""
+            yield f"{row['node']} has no {row['lacks']}{unseen}: oncekeeper attention"
+    if answer["paused_queues"]:
+        yield f"paused: {', '.join(answer['paused_queues'])}"
+    if answer["unserved_queues"]:
+        names = ", ".join(answer["unserved_queues"])
+        yield f"no live node serves {names}: such tasks wait until a node with these `queues` starts"
+    nodes, away = answer["nodes"], answer["unreachable"]
+    voters = answer.get("voters")  # nodes of release 107214b7 lack this field
+    if voters and len(voters) < len(nodes) + len(away):
+        spare = len(set(voters).difference(away)) - len(voters) // 2 - 1
+        if len(voters) == 1:
+            yield f"only {voters[0]} votes, and without it no task starts; the other nodes have no vote"
+        else:
+            yield f"{', '.join(voters)} vote, and {max(0, spare)} of them may fail; the other nodes have no vote"
+    if len(nodes) > len(answer["partitions"]) > 0:
+        idle = ", ".join(row["node"] for row in nodes if not row["partitions"])
+        yield f"no tasks for {idle}: there are fewer partitions than nodes"
+    if away:
+        yield f"no answer from {', '.join(away)}"
+    if not answer["fresh"]:
+        yield f"no quorum: no task starts, and the numbers are what one node knew last. {WAY_OUT}"
+
+
+def _stuck(answer: dict[str, Any]) -> list[str]:
+    """Returns a line for each cause of stuck tasks. Nodes of release 0.1.0 lack the field ``stuck``."""
+    stalls = msgspec.convert(answer.get("stuck", ()), list[Stall])
+    return [f"stuck: {told(stall).title.lower()}: oncekeeper attention" for stall in stalls]
+
+
+def wait(
+    idle: Annotated[
+        bool, Option("--idle", help="Until nothing is waiting, delayed, running or in an outbox.")
+    ] = False,
+    timeout: Annotated[
+        float | None, Option(parser=seconds, help="Such as 90 or 5m; without it, for as long as it takes.")
+    ] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    if not idle:
+        raise BadUsage("--idle is missing: it says what to wait for")
+    if timeout is not None and timeout < 0:
+        raise BadUsage(f"timeout={timeout:g} must not be negative")
+    api = connect(cluster)
+    began = time.monotonic()
+    most = 1
+    last: dict[str, Any] = {}
+    with progress("finishing", shown=not json) as show:
+
+        def look(answer: dict[str, Any]) -> None:
+            nonlocal most, last
+            for text in _stuck(answer):
+                if text not in _stuck(last) and not answer["idle"]:
+                    note(text)  # otherwise a person would wait here without knowing why
+            last = answer
+            left = sum(answer["tasks"].get(state, 0) for state in UNFINISHED)
+            most = max(most, left)
+            show(most - left, most)
+
+        idle_now, counts = wait_idle(api, timeout, look)
+    waited_ms = round((time.monotonic() - began) * 1000)
+    parts = [f"{counts[state]:,} {state}" for state in UNFINISHED if counts[state]]
+    if (rows := last.get("outbox", 0)) != 0:
+        parts.append("the outbox cannot be read" if rows is None else f"{rows:,} in the outbox")
+    unfinished = ", ".join(parts) if last.get("fresh", True) else "there is no quorum: oncekeeper attention"
+    why = f"not idle after {timeout or 0:g} s: {unfinished or 'a suspect, a partition or a ruling is on its way'}"
+    if json:
+        document: dict[str, Any] = {"idle": idle_now, "waited_ms": waited_ms, "tasks": counts}
+        print_json(document if idle_now else {"error": why} | document)
+    elif idle_now:
+        rest = ", ".join(f"{counts[state]:,} {state}" for state in STATES if counts[state])
+        print(f"idle after {waited_ms / 1000:.1f} s: {rest or 'no tasks'}")
+    else:
+        note(f"error: {why}")
+    return DONE if idle_now else FAILED
+
+
+def wait_idle(
+    api: Api, timeout_s: float | None, look: Callable[[dict[str, Any]], None] = lambda answer: None
+) -> tuple[bool, dict[str, int]]:
+    """Waits until the cluster is idle, or until the timeout. Returns whether it is idle, and the last counts.
+
+    It goes on if the cluster has no leader for some seconds.
+    """
+    began = time.monotonic()
+    heard = began
+    while True:
+        expired = timeout_s is not None and time.monotonic() - began >= timeout_s
+        try:
+            answer = api.get("/v1/status")
+            heard = time.monotonic()
+            look(answer)
+            # A suspect that needs no person may soon run again.
+            is_idle = answer["idle"] and answer["tasks"]["suspect"] == answer["held"]
+            if expired or is_idle:
+                return is_idle, answer["tasks"]
+        except CliError as error:
+            if error.code != UNREACHABLE or expired or time.monotonic() - heard > SILENCE_S_MAX:
+                raise
+        time.sleep(POLL_S)
+
+
+@contextmanager
+def progress(what: str, shown: bool = True) -> Iterator[Callable[[int, int | None], None]]:
+    """Lends a function that shows how many of how many are done, if standard error is a terminal."""
+    if not (shown and sys.stderr.isatty()):
+        yield lambda done, total: None
+        return
+    from rich import progress as bars
+
+    columns = (
+        bars.BarColumn(),
+        bars.MofNCompleteColumn(),
+        bars.TimeElapsedColumn(),
+        bars.TimeRemainingColumn(),
+    )
+    label = bars.TextColumn("{task.description}")
+    with bars.Progress(label, *columns, console=console(for_errors=True), transient=True) as bar:
+        task = bar.add_task(what, total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)

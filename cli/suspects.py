@@ -1,0 +1,179 @@
+"""`suspect list|rule|check`: shows tasks that may have run, and lets a person or a check say whether they have."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated, Any, cast
+
+from typer import Argument, Option, Typer
+
+from oncekeeper.cli.connection import Api, connect, user_name
+from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.output import (
+    DONE,
+    FAILED,
+    BadUsage,
+    CliError,
+    note,
+    one_line,
+    print_json,
+    print_table,
+)
+from oncekeeper.cli.tasks import checked_id
+
+RULE_MAX = 1_000  # suspects ruled by one request
+CHECK_MAX = 100  # checks asked by one request
+CHECK_S = 8.0
+
+suspect_app = Typer(no_args_is_help=True)
+
+
+@suspect_app.command("list")
+def list_suspects(
+    limit: Annotated[int, Option(help="At most so many.")] = 100,
+    after: Annotated[str | None, Option(help="The `next` of the page before.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """The suspects, with what is known of each."""
+    answer = connect(cluster).get("/v1/suspects", limit=limit, after=after)
+    if json:
+        print_json(answer)
+        return
+    columns = ("id", "handler", "fence#", "node", "why", "since", "waits for")
+    print_table(columns, [_cells(row) for row in answer["suspects"]])
+    note(f"{counted(answer['total'], 'suspect')}, of them waiting for a human: {answer['held']:,}")
+    if answer["next"]:
+        note(f"there are more: --after {answer['next']}")
+
+
+def _cells(row: dict[str, Any]) -> tuple[object, ...]:
+    reason = row["reason"] or "no reason was given"
+    waits_for = f"a human: {reason}" if row["held"] else "testimony or check"
+    since = f"{row['since_ms_ago'] / 1000:.1f} s ago"
+    return row["id"], row["handler"], row["fence"], row["node"], row["why"], since, waits_for
+
+
+@suspect_app.command("rule")
+def rule(
+    ids: Annotated[
+        list[str] | None, Argument(metavar="[ID]…", help="The suspects; - reads ids from standard input.")
+    ] = None,
+    executed: Annotated[bool, Option("--executed", help="They took effect: they are done.")] = False,
+    not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a human now.")] = False,
+    fence: Annotated[
+        int | None, Option(help="The `fence` that you looked at, for one ID; by default the present one.")
+    ] = None,
+    reason: Annotated[str, Option(help="How you know; it is kept with the task.")] = "",
+    by: Annotated[str | None, Option(help="Who says so; by default your user name.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Say of suspects whether they took effect. There is no way back."""
+    if executed == not_executed:
+        raise BadUsage("say either --executed or --not-executed")
+    if bool(ids) == all_of_them:
+        raise BadUsage("name the suspects, or say --all")
+    if not reason:
+        raise BadUsage("reason is missing: --reason says how you know, for whoever asks why later")
+    if fence is not None and (ids == ["-"] or len(ids or []) != 1):
+        raise BadUsage("fence is of one claim: name one ID with --fence")
+    named = ids or []
+    if ids == ["-"]:
+        named = [line.strip() for line in sys.stdin if line.strip()]
+    wanted = [checked_id(each) for each in named]
+    api = connect(cluster)
+    outcomes: list[dict[str, Any]] = []
+    if all_of_them:
+        fences = _held_suspects(api)
+    elif fence is not None:
+        fences = {wanted[0]: fence}
+    else:
+        fences = _present_fences(api, wanted, outcomes)
+    verdict = "executed" if executed else "not_executed"
+    who = by or user_name()
+    outcomes += _ask_of(api, "/v1/suspects/rule", fences, RULE_MAX, by=who, verdict=verdict, reason=reason)
+    missed = [each for each in outcomes if each["outcome"] != "ruled"]
+    ruled = len(outcomes) - len(missed)
+    if json:
+        document: dict[str, Any] = {"ruled": ruled, "outcomes": outcomes}
+        print_json({"error": f"{len(missed)} were no suspects"} | document if missed else document)
+    else:
+        print(f"ruled {counted(ruled, 'suspect')}: {verdict.replace('_', ' ')}")
+        for each in missed:
+            note(f"{each['id']}: {each['outcome']}")
+    return FAILED if missed else DONE
+
+
+@suspect_app.command("check")
+def check(
+    ids: Annotated[list[str] | None, Argument(metavar="[ID]…", help="The suspects.")] = None,
+    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a human now.")] = False,
+    by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Ask the handlers' checks again, for suspects that wait for a human because their check could not tell."""
+    if bool(ids) == all_of_them:
+        raise BadUsage("name the suspects, or say --all")
+    api = connect(cluster)
+    outcomes: list[dict[str, Any]] = []
+    wanted = [checked_id(each) for each in ids or []]
+    fences = _held_suspects(api) if all_of_them else _present_fences(api, wanted, outcomes)
+    outcomes += _ask_of(api, "/v1/suspects/check", fences, CHECK_MAX, CHECK_S, by=by or user_name())
+    open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)
+    if json:
+        document = {"outcomes": outcomes}
+        print_json({"error": f"{open_ones} are still in doubt"} | document if open_ones else document)
+    else:
+        for each in outcomes:
+            print(one_line(f"{each['id']}: {each['outcome']}"))
+        note(f"decided: {len(outcomes) - open_ones}, still in doubt: {open_ones}")
+    return FAILED if open_ones else DONE
+
+
+def _ask_of(
+    api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: str
+) -> list[dict[str, Any]]:
+    """Posts these suspects with their fences, so many at once. Returns what came of each."""
+    ids, outcomes = list(fences), []
+    for at in range(0, len(ids), at_once):
+        part = ids[at : at + at_once]
+        try:
+            answer = api.act(path, more_s, ids=part, fences=[fences[each] for each in part], **more)
+            outcomes += answer["outcomes"]
+        except CliError as error:
+            # None of these was decided. Go on with the others.
+            if error.details.get("status") != 409:
+                raise
+            outcomes += cast(Any, error.details["outcomes"])
+    return outcomes
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _held_suspects(api: Api) -> dict[str, int]:
+    """Returns the suspects that wait for a human, with their fences. The others wait for testimony or a check."""
+    pages = api.pages("/v1/suspects", limit=RULE_MAX)
+    return {row["id"]: row["fence"] for page in pages for row in page["suspects"] if row["held"]}
+
+
+def _present_fences(api: Api, ids: list[str], outcomes: list[dict[str, Any]]) -> dict[str, int]:
+    """Returns for each suspect the fence of the claim that was lost.
+    Tasks that are no suspects are added to ``outcomes``."""
+    found: dict[str, int] = {}
+    for each in ids:
+        try:
+            task = api.get(f"/v1/tasks/{each}")
+        except CliError as error:
+            if error.details.get("status") != 404:
+                raise
+            task = {"state": "unknown"}
+        if task["state"] == "suspect":
+            found[each] = task["fence"]
+        else:
+            outcomes.append({"id": each, "outcome": f"no suspect: {task['state']}"})
+    return found

@@ -1,0 +1,270 @@
+"""`task show|tree|cancel|reschedule|retry|list` and `why`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from enum import StrEnum
+from typing import Annotated, Any
+
+from typer import Argument, Option, Typer
+
+from oncekeeper.cli.connection import Api, connect, quoted
+from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
+from oncekeeper.cli.output import (
+    DONE,
+    FAILED,
+    BadUsage,
+    CliError,
+    note,
+    one_line,
+    print_json,
+    print_table,
+    tell,
+)
+from oncekeeper.cli.submit import due_text, duration_ms
+from oncekeeper.dedup.ids import parse_id
+
+RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until their leases have ended
+STOP_S = 10.0  # as in oncekeeper/connection/queries.py
+MANY = 1000  # tasks of one request, as a node takes them
+MANY_S = 20.0
+
+task_app = Typer(no_args_is_help=True)
+
+
+ShownState = StrEnum("ShownState", "WAITING DELAYED RUNNING SUSPECT EXECUTED DEAD CANCELLED BLOCKED")
+IdArgument = Annotated[str, Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.")]
+IdArguments = Annotated[
+    list[str], Argument(metavar="ID...", help="Digits, or k and 32 hexadecimal digits each.")
+]
+
+
+def checked_id(text: str) -> str:
+    try:
+        parse_id(text)
+    except ValueError as error:
+        raise BadUsage(str(error)) from error
+    return text
+
+
+def task_path(text: str) -> str:
+    return f"/v1/tasks/{quoted(checked_id(text))}"
+
+
+@task_app.command("show")
+def show(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """What is known of a task."""
+    path = task_path(task_id)
+    answer = connect(cluster).get(path)
+    if json:
+        print_json(answer)
+    else:
+        rows = [(key, _shown(value)) for key, value in answer.items() if value not in (None, "", [], {})]
+        print_table(("field", "value"), rows)
+
+
+def _shown(value: Any) -> object:
+    # Show fences, offsets and so on without thousands separators.
+    return str(value) if isinstance(value, int) and not isinstance(value, bool) else value
+
+
+@task_app.command("tree")
+def tree(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    """Draw which tasks come before a task, and their states."""
+    path = f"{task_path(task_id)}/tree"
+    answer = connect(cluster).get(path)
+    tell(answer, json, "\n".join(_drawn(answer, "", "")))
+
+
+def _drawn(branch: dict[str, Any], first: str, rest: str) -> Iterator[str]:
+    """Yields the lines of a branch. ``first`` stands before its own line, and ``rest`` before those below it."""
+    total = sum(branch["states"].values())
+    states = ", ".join(
+        state if total == 1 else f"{count:,} {state}" for state, count in branch["states"].items()
+    )
+    yield f"{first}{branch['ids']} {branch['handler'] or '(its message is no longer kept)'}: {states}"
+    parts = list(branch["before"])
+    for at, part in enumerate(parts, 1):
+        is_last = at == len(parts) and not branch["more"]
+        yield from _drawn(part, rest + ("└─ " if is_last else "├─ "), rest + ("   " if is_last else "│  "))
+    if branch["more"]:
+        yield f"{rest}└─ … and {branch['more']:,} more"
+
+
+@task_app.command("cancel")
+def cancel(
+    task_ids: IdArguments,
+    running: Annotated[bool, Option("--running", help="Also stop tasks that run.")] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Delete tasks before they start, or stop them."""
+    if running:
+        return _steer("cancel", _STOPPED, task_ids, cluster, json, STOP_S, running=True)
+    return _steer("cancel", "is cancelled: it will not start", task_ids, cluster, json)
+
+
+@task_app.command("reschedule")
+def reschedule(
+    task_ids: IdArguments,
+    delay: Annotated[str | None, Option(help="So long from now: 10s, 30m, 2d.")] = None,
+    at: Annotated[str | None, Option(help="At this time, with its zone: 2026-12-24T18:00:00+01:00.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Let delayed tasks run at another time."""
+    due = due_text(delay, at)
+    if due is None:
+        raise BadUsage("give --delay or --at: when shall it run?")
+    done = f"runs at {due}, and not before"
+    return _steer("reschedule", done, task_ids, cluster, json, RESCHEDULE_S, due=due)
+
+
+@task_app.command("retry")
+def retry(
+    task_ids: Annotated[list[str] | None, Argument(metavar="ID...")] = None,
+    cause: Annotated[str | None, Option(help="All dead ones of this cause (`oncekeeper errors`).")] = None,
+    dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only say how many.")] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Let dead or cancelled tasks run again, from their first attempt."""
+    if bool(task_ids) == bool(cause) or (dry_run and not cause):
+        raise BadUsage("give either ids, or --cause (and with it --dry-run)")
+    if task_ids:
+        return _steer("retry", "may run again", task_ids, cluster, json)
+    api = connect(cluster)
+    ids = _dead_of(api, str(cause))
+    if dry_run:
+        tell({"ids": ids}, json, f"{len(ids):,} dead tasks would run again")
+        return DONE
+    done, refused = 0, []
+    for at in range(0, len(ids), MANY):
+        answer = api.act("/v1/tasks/retry", MANY_S, ids=ids[at : at + MANY])
+        done += answer["done"]
+        refused += answer["refused"]
+    tell({"done": done, "refused": refused}, json, f"{done:,} tasks may run again")
+    for row in () if json else refused:
+        note(f"{row['id']}: {row['error']}")
+    return FAILED if refused else DONE
+
+
+def _dead_of(api: Api, cause: str) -> list[str]:
+    ids: dict[str, None] = {}
+    for page in api.pages("/v1/tasks", state="dead", cause=cause, limit=MANY):
+        if page["unreachable"]:
+            raise CliError(
+                f"{', '.join(page['unreachable'])} did not answer, and may know more of these tasks"
+            )
+        ids |= dict.fromkeys(row["id"] for row in page["tasks"])
+    return list(ids)
+
+
+_STOPPED = {
+    "cancelled": "is cancelled: it will not run",
+    "suspect": "is stopped. It is in doubt whether it took effect: see `oncekeeper why`",
+    "running": "is being stopped, and ends when the other tasks of its worker have ended. It will not run again",
+}
+
+
+def _steer(
+    verb: str,
+    done: str | dict[str, str],
+    task_ids: list[str],
+    cluster: str | None,
+    json: bool,
+    more_s: float = 0.0,
+    **more: object,
+) -> int:
+    """Sends the request for one task after the other. If some are refused, the others are still sent, and the
+    command fails at the end."""
+    paths = {task_id: task_path(task_id) for task_id in task_ids}
+    api = connect(cluster)
+    answers: list[dict[str, Any]] = []
+    refused: list[CliError] = []
+    for task_id, path in paths.items():
+        try:
+            answers.append(api.act(f"{path}/{verb}", more_s, **more))
+        except CliError as error:
+            if len(paths) == 1 or error.code != FAILED:
+                raise
+            refused.append(CliError(f"{task_id}: {error}", error.code, **error.details))
+            answers.append({"id": task_id, "error": str(error), **error.details})
+            continue
+        if not json:
+            print(f"{task_id} {done if isinstance(done, str) else done[answers[-1]['state']]}")
+    if json:
+        print_json(answers[0] if len(paths) == 1 else answers)
+    for each in refused:
+        note(str(each))
+    return FAILED if refused else DONE
+
+
+@task_app.command("list")
+def list_tasks(
+    state: Annotated[ShownState | None, Option()] = None,
+    queue: Annotated[str | None, Option()] = None,
+    handler: Annotated[str | None, Option()] = None,
+    error: Annotated[str | None, Option(help="A part of the error's text.")] = None,
+    cause: Annotated[str | None, Option(help="That failed because of this (`oncekeeper errors`).")] = None,
+    since: Annotated[
+        str | None, Option(help="Ended since so long (2d), or since 2026-03-01 or 2026-03-01T18:00Z.")
+    ] = None,
+    until: Annotated[str | None, Option(help="And before that.")] = None,
+    due_before: Annotated[
+        str | None, Option(help="Delayed ones that are due within so long (1h), or up to a time.")
+    ] = None,
+    limit: Annotated[int, Option(help="At most so many.")] = 100,
+    after: Annotated[str | None, Option(help="The `next` of the page before.")] = None,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Find tasks. The newest come first; delayed ones are in the order of their due times."""
+    if limit < 1:
+        raise BadUsage(f"limit={limit} must be at least 1")
+    more: dict[str, Any] = {"handler": handler, "error": error, "cause": cause}
+    more |= {"since": _past("since", since), "until": _past("until", until)}
+    if due_before is not None:
+        if state is not ShownState.DELAYED:
+            raise BadUsage("--due-before goes with --state delayed")
+        is_time = "-" in due_before or "T" in due_before
+        delay, at = (None, due_before) if is_time else (due_before, None)
+        more["due_before"] = due_text(delay, at, "due-before")
+    answer = connect(cluster).get("/v1/tasks", state=state, queue=queue, limit=limit, after=after, **more)
+    if json:
+        print_json(answer)
+        return
+    print_tasks(answer["tasks"], *(("due",) if state is ShownState.DELAYED else ()))
+    if answer["unreachable"]:
+        note(f"{', '.join(answer['unreachable'])} did not answer: tasks may be missing")
+    if answer.get("next"):
+        note(f"there are more: --after {answer['next']}")
+
+
+def _past(name: str, text: str | None) -> str | None:
+    """Returns the time so long ago, or the time that the text names. One without a zone is this machine's."""
+    from oncekeeper.message.envelope import time_text
+
+    if text is None:
+        return None
+    try:
+        moment = datetime.fromisoformat(iso_text(text))
+        return time_text(max(1, round(moment.astimezone().timestamp() * 1000)))
+    except (ValueError, OverflowError):
+        if "-" in text or (text.strip().isdigit() and len(text.strip()) >= len("YYYYMMDD")):
+            rule = "must be a date or time such as 2026-03-01 or 2026-03-01T18:00Z, or a duration such as 2d"
+            raise BadUsage(f"{name}={text} {rule}") from None
+    return time_text(max(1, time.time_ns() // 1_000_000 - duration_ms(name, text)))
+
+
+def print_tasks(rows: list[dict[str, Any]], *more: str) -> None:
+    columns = ("id", "state", "queue", "handler", "attempt#", "node", "error", *more)
+    print_table(columns, [[row.get(name.rstrip("#")) for name in columns] for row in rows])
+
+
+def why(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    path = f"{task_path(task_id)}/why"
+    answer = connect(cluster).get(path)
+    tell(answer, json, "\n".join(map(one_line, answer["story"])))

@@ -1,0 +1,127 @@
+"""People who sign in with a key of their own (``oncekeeper access add``).
+
+The nodes know the keys. The console asks them who has one, and later again and again whether the person still has
+it. So a session ends soon after access was taken away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from datetime import UTC, datetime, timedelta
+from typing import Annotated
+from urllib.parse import quote, urlencode
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from oncekeeper.console.access import Person
+from oncekeeper.console.nodes import Nodes, error_of
+from oncekeeper.console.requests import PERSON, Refused, decode, pass_on
+from oncekeeper.console.store import Deed, Store
+from oncekeeper.message.times import wall_ms
+
+LOOK_S = 2.0
+AT_ONCE, WRONG_S = 4, 1.0
+REMOVE = "/remove"
+MAY_COME_IN = ("view", "operate", "admin")
+
+
+class _Holder(msgspec.Struct, frozen=True):
+    name: str
+    role: str
+    revision: int
+
+
+class _Row(msgspec.Struct, frozen=True):
+    name: str
+    revision: int
+    is_over: bool
+
+
+class NewKey(msgspec.Struct, forbid_unknown_fields=True):
+    role: str
+    days: Annotated[int, Meta(ge=0, le=3660)] = 0  # 0: it has no end
+
+
+class _Rows(msgspec.Struct, frozen=True):
+    access: tuple[_Row, ...]
+    stale: bool = False
+
+
+class KeyHolders:
+    def __init__(self, nodes: Nodes, store: Store) -> None:
+        self._nodes = nodes
+        self._store = store
+        self._revisions: dict[str, int] = {}  # of those who have a key
+        self._knows_all = False
+        """Whether a majority of the nodes has confirmed that nobody else has a key. A node that has just started
+        may know nobody yet."""
+        self._looked_s = 0.0
+        self._lock = asyncio.Lock()
+        # A node's loop needs milliseconds for each stranger. So nobody can keep it busy by guessing here.
+        self._door = asyncio.Semaphore(AT_ONCE)
+
+    async def holder(self, key: str) -> Person:
+        """Returns the person who has this key. Raises Refused."""
+        if not key.isascii() or not key.isprintable():  # else it fits no header
+            raise Refused(401, "Nobody has this key.", "key")
+        async with self._door:
+            answer = await self._nodes.ask("GET", "/v1/me", token=key)
+            if answer.status == 401:
+                await asyncio.sleep(WRONG_S)
+        if answer.status == 401:
+            raise Refused(401, "Nobody has this key, or not any more.", "key")
+        if answer.status != 200:
+            raise Refused(answer.status, error_of(answer))
+        found = msgspec.json.decode(answer.body, type=_Holder)
+        if not found.name:
+            raise Refused(401, "This is no key of a person. `oncekeeper access add NAME` makes one.", "key")
+        if found.role not in MAY_COME_IN:
+            raise Refused(403, f"{found.name} may {found.role}, and not look here.", "key")
+        self._looked_s, self._knows_all = 0.0, False  # this key may be newer than what is known
+        return Person(
+            found.name, found.role != "view", is_admin=found.role == "admin", revision=found.revision
+        )
+
+    async def may_stay(self, person: Person) -> bool:
+        """Whether a person who is signed in may still use the console. Raises Refused if that is not known."""
+        if not person.revision:  # came by a link, or from a provider
+            return True
+        async with self._lock:
+            if time.monotonic() > self._looked_s + LOOK_S:
+                await self._look()
+        may_stay = self._revisions.get(person.name) == person.revision
+        if not may_stay and not self._knows_all:
+            raise Refused(503, "The nodes cannot tell now whether you may still look here.")
+        return may_stay
+
+    async def _look(self) -> None:
+        answer = await self._nodes.ask("GET", "/v1/access")
+        if answer.status == 200:
+            found = msgspec.json.decode(answer.body, type=_Rows)
+            if not found.stale or not self._knows_all:
+                self._revisions = {row.name: row.revision for row in found.access if not row.is_over}
+                self._knows_all = not found.stale
+        self._looked_s = time.monotonic()
+
+    # --- for admins -----------------------------------------------------------------------------------------
+
+    async def post(self, request: web.Request) -> web.Response:
+        name, by = request.match_info["name"], request[PERSON].name
+        way = f"/v1/access/{quote(name, safe='')}"
+        if request.path.endswith(REMOVE):
+            what = "remove access"
+            answer = await self._nodes.ask("DELETE", f"{way}?{urlencode({'by': by})}")
+        else:
+            asked = await decode(request, NewKey)
+            what = f"let {asked.role}"
+            body = {"role": asked.role, "by": by}
+            if asked.days:
+                body["expires"] = (datetime.now(UTC) + timedelta(days=asked.days)).isoformat()
+            answer = await self._nodes.ask("PUT", way, msgspec.json.encode(body))
+        if answer.status in (200, 504):
+            outcome = "" if answer.status == 200 else error_of(answer)
+            self._store.add_act(Deed(wall_ms(), by, what, name, 0, outcome))
+        return pass_on(answer)

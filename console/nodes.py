@@ -1,0 +1,84 @@
+"""Asks the cluster's nodes over their HTTP API, one after the other until one answers."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Sequence
+
+import aiohttp
+import msgspec
+
+from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.node.peers import in_words
+
+ASK_S = 10.0
+CONNECT_S = 2.0
+
+
+class Answer(msgspec.Struct, frozen=True):
+    status: int
+    body: bytes
+    is_second: bool = False  # an earlier request may have been carried out, too
+
+
+class Nodes:
+    def __init__(self, addresses: Sequence[str], token: str, tls: ssl.SSLContext | None) -> None:
+        """``addresses``: HOST:PORT of each node. ``tls``: checks their certificates; None for plain HTTP."""
+        self._addresses = list(addresses)
+        self._token = token
+        self._tls = tls
+        self._session: aiohttp.ClientSession | None = None
+
+    async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
+        """Returns the first answer of a node that can serve the request. If no node can, the answer is 503, or 504
+        if a node may have carried it out. ``token``: asks in the name of its holder, and not of the cluster.
+
+        A request may reach two nodes. All that the console asks of nodes may be asked twice.
+        """
+        session = self._open()
+        scheme = "http" if self._tls is None else "https"
+        said, is_unknown = "", False
+        for address in list(self._addresses):
+            try:
+                async with session.request(
+                    method,
+                    f"{scheme}://{address}{path}",
+                    data=body,
+                    headers={"Authorization": f"Bearer {token}"} if token else None,
+                    ssl=self._tls if self._tls is not None else True,
+                    allow_redirects=False,
+                ) as response:
+                    answer = Answer(response.status, await response.read(), is_unknown)
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                is_unknown |= method != "GET" and not isinstance(error, aiohttp.ClientConnectorError)
+                said = said or f"{address}: {in_words(error) or 'no answer'}"
+            else:
+                if answer.status not in (503, 504):
+                    return answer
+                # 503: this node has no quorum, or is stopping. 504: it does not know what came of the request.
+                is_unknown |= answer.status == 504
+                said = error_of(answer) or said
+            self._addresses.remove(address)
+            self._addresses.append(address)
+        body = msgspec.json.encode({"error": said or "no node answers", "field": None, "unknown": is_unknown})
+        return Answer(504 if is_unknown else 503, body)
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            # trust_env stays off: a proxy of the environment must never see the token.
+            self._session = aiohttp.ClientSession(
+                headers={"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"},
+                timeout=aiohttp.ClientTimeout(total=ASK_S, sock_connect=CONNECT_S),
+            )
+        return self._session
+
+
+def error_of(answer: Answer) -> str:
+    try:
+        return str(msgspec.json.decode(answer.body, type=dict[str, object]).get("error") or "")
+    except UNDECODABLE:
+        return f"a node answered {answer.status}"

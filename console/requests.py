@@ -1,0 +1,40 @@
+"""Reads requests of the page, and writes answers."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from oncekeeper.console.access import Person
+from oncekeeper.console.nodes import Answer
+from oncekeeper.message.envelope import UNDECODABLE
+
+PERSON = web.RequestKey("person", Person)
+T = TypeVar("T")
+
+
+class Refused(Exception):
+    def __init__(self, status: int, message: str, field: str | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.field = field
+
+
+async def decode(request: web.Request, kind: type[T]) -> T:
+    if request.content_type != "application/json":
+        raise Refused(415, "Content-Type: must be application/json", "Content-Type")
+    try:
+        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+    except UNDECODABLE as error:
+        raise Refused(400, f"body: {error}", "body") from None
+
+
+def reply(content: Any, status: int = 200) -> web.Response:
+    return web.Response(body=msgspec.json.encode(content), status=status, content_type="application/json")
+
+
+def pass_on(answer: Answer) -> web.Response:
+    """The answer of a node becomes that of the console."""
+    return web.Response(body=answer.body, status=answer.status, content_type="application/json")

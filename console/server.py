@@ -1,0 +1,489 @@
+"""Serves the page, and its requests: those that need an answer of the cluster go on to a node.
+
+- Who asks must have a session (``access.py``). A person who may only look can send no POST.
+- The author of an act is the session's person, whatever the request says.
+- The Host header must be ours, and a browser must say that the request comes from our own page. So no other web
+  page can act in the name of a person who is signed in.
+- The page may load and connect to this server only (``POLICY``), and cannot write markup from data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import hashlib
+import html
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+from aiohttp import web
+
+from oncekeeper.console.access import SESSION_S, Door, Person, Signer
+from oncekeeper.console.aside import Aside
+from oncekeeper.console.kept import KeptRoutes
+from oncekeeper.console.keys import REMOVE, KeyHolders
+from oncekeeper.console.nodes import Answer, Nodes, error_of
+from oncekeeper.console.requests import PERSON, Refused, decode, pass_on, reply
+from oncekeeper.console.sign_in import LIVES_S, Provider, SignInFailed
+from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
+from oncekeeper.console.watcher import Picture, Watcher
+from oncekeeper.console.webhook import Webhook
+from oncekeeper.dedup.ids import id_text, keyed_id
+from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.message import envelope
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.cluster.addresses import is_loopback
+from oncekeeper.text.cutting import cut, quoted
+
+STATIC = Path(__file__).with_name("static")
+KINDS = {".js": "text/javascript", ".css": "text/css", ".woff2": "font/woff2"}
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; connect-src 'self'; "
+    "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'"
+)
+FIRST = b"{}"  # in the page: a place for the first answer
+BODY_BYTES_MAX = 1024 * 1024
+SUBMIT_BYTES_MAX = envelope.BODY_BYTES_MAX + envelope.OPTIONS_BYTES_MAX  # people may submit any task again
+ALIVE_S = 15.0  # a silent stream gets a comment so often, so that no proxy closes it
+RETRY_MS = 2000
+
+BEGIN, FINISH = "/sign-in", "/signed-in"  # the provider must know the second one
+BEGUN = "-begun-"  # in the name of the cookie in between
+SUBMIT = "/v1/tasks"
+ACCESS = "/v1/access"
+READS = (
+    "/v1/errors",
+    "/v1/handlers",
+    "/v1/nodes",
+    "/v1/schedules",
+    "/v1/suspects",
+    "/v1/tasks",
+    "/v1/tasks/{id}/logs",
+    "/v1/tasks/{id}/why",
+)
+ACTS = (
+    "/v1/partitions/skip",
+    "/v1/queues/{queue}/limits",
+    "/v1/queues/{queue}/pause",
+    "/v1/queues/{queue}/resume",
+    "/v1/schedules/{name}/fire",
+    "/v1/schedules/{name}/pause",
+    "/v1/schedules/{name}/resume",
+    "/v1/suspects/check",
+    "/v1/suspects/rule",
+    SUBMIT,
+    "/v1/tasks/cancel",
+    "/v1/tasks/retry",
+    "/v1/tasks/{id}/cancel",
+    "/v1/tasks/{id}/reschedule",
+    "/v1/tasks/{id}/retry",
+)
+"""Requests that go on to a node. All others of the nodes' API are not for browsers."""
+FOR_ADMINS = ("/v1/partitions/", ACCESS)
+
+
+class Asset(NamedTuple):
+    kind: str
+    packed: bytes
+    etag: str
+
+
+class Login(msgspec.Struct, forbid_unknown_fields=True):
+    """One of the two."""
+
+    link: str = ""
+    key: str = ""
+
+
+class Me(msgspec.Struct, frozen=True):
+    """What the page must know first."""
+
+    name: str
+    may_act: bool
+    is_admin: bool
+    cluster: str
+    picture: Picture | None  # None: the nodes were not asked yet
+    provider: str  # where people can sign in; empty: only by a link
+
+
+class NotSignedIn(msgspec.Struct, frozen=True):
+    """What the page may know before somebody has signed in."""
+
+    provider: str
+
+
+class Console:
+    def __init__(
+        self,
+        nodes: Nodes,
+        signer: Signer,
+        name: str,
+        url: str = "",
+        file: Path | None = None,
+        provider: Provider | None = None,
+        webhook: str = "",
+        ring: KeyRing = NO_KEYS,
+    ) -> None:
+        """``url``: under which address browsers reach it, behind a proxy. ``file``: what it must remember; None:
+        it remembers until it ends. ``provider``: where people may sign in; None: only by links.
+        ``webhook``: who is told what needs a person; empty: nobody. ``ring`` encrypts the file."""
+        self._provider = provider
+        self._provider_name = provider.name if provider is not None else ""
+        self._nodes = nodes
+        self._signer = signer
+        self._name = name
+        self._url = urlsplit(url)
+        # Cookies are shared by all ports of a host. So two consoles on one machine need two names.
+        self._cookie = "oncekeeper-" + hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
+        self._store = Store(file, ring)
+        self._door = Door(signer, self._store)
+        self._keys = KeyHolders(nodes, self._store)
+        self._aside = Aside(self._store)
+        self._watcher = Watcher(nodes, self._aside)
+        self._kept = KeptRoutes(nodes, self._store)
+        self._webhook = Webhook(webhook, self._watcher, self._store, url) if webhook else None
+        self._running: list[asyncio.Task[None]] = []
+        self._html = (STATIC / "index.html").read_bytes()
+
+    def app(self) -> web.Application:
+        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._guard])
+        for asset in sorted(STATIC.iterdir()):
+            if asset.suffix in KINDS and asset.name != "index.html":
+                app.router.add_get(f"/{asset.name}", _serve(_load(asset)))
+        app.router.add_get("/", self._page)
+        if self._provider is not None:
+            app.router.add_get(BEGIN, self._begin_sign_in)
+            app.router.add_get(FINISH, self._finish_sign_in)
+        app.router.add_post("/v1/login", self._login)
+        app.router.add_post("/v1/logout", self._logout)
+        app.router.add_get("/v1/me", self._me)
+        app.router.add_get("/v1/key", self._key)
+        app.router.add_get("/v1/stream", self._stream)
+        for path in READS:
+            app.router.add_get(path, self._read)
+        for path in ACTS:
+            app.router.add_post(path, self._act)
+        app.router.add_post("/v1/needs", self._aside.post)
+        app.router.add_get(ACCESS, self._read)
+        for end in ("", REMOVE):
+            app.router.add_post(f"{ACCESS}/{{name}}{end}", self._keys.post)
+        self._kept.add_routes(app)
+        app.on_startup.append(self._start)
+        app.on_cleanup.append(self._stop)
+        return app
+
+    async def _start(self, app: web.Application) -> None:
+        self._running.append(asyncio.create_task(self._watcher.run()))
+        if self._webhook is not None:
+            self._running.append(asyncio.create_task(self._webhook.run()))
+        self._kept.jobs.resume()
+
+    async def _stop(self, app: web.Application) -> None:
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+        await self._kept.jobs.close()
+        self._store.close()
+        await self._nodes.close()
+
+    # --- who asks -------------------------------------------------------------------------------------------
+
+    @web.middleware
+    async def _guard(
+        self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    ) -> web.StreamResponse:
+        try:
+            self._check_origin(request)
+            if request.path.startswith("/v1/") and request.path != "/v1/login":
+                request[PERSON] = await self._person(request)
+            response = await handler(request)
+        except Refused as error:
+            response = reply({"error": str(error), "field": error.field}, error.status)
+        except web.HTTPException as error:
+            response = reply(
+                {"error": f"{cut(request.path, 200)}: {error.reason}", "field": None}, error.status
+            )
+        if not response.prepared:
+            _protect(response)
+        return response
+
+    def _check_origin(self, request: web.Request) -> None:
+        host = urlsplit(f"//{request.headers.get('Host', '')}").hostname or ""
+        if host != self._url.hostname and not is_loopback(host):
+            raise Refused(400, f"Host: {quoted(host)} is not a name of this console (--url names it)", "Host")
+        if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none") and (
+            request.path.startswith("/v1/")
+        ):
+            raise Refused(403, "another web page has sent this request", "Sec-Fetch-Site")
+        if request.method == "POST" and "X-Oncekeeper" not in request.headers:
+            # Browsers let no other page send this header.
+            raise Refused(403, "X-Oncekeeper: this header is missing", "X-Oncekeeper")
+
+    async def _signed_in(self, request: web.Request) -> Person | None:
+        person = self._signer.person_of(request.cookies.get(self._cookie, ""))
+        return person if person is not None and await self._keys.may_stay(person) else None
+
+    async def _person(self, request: web.Request) -> Person:
+        person = await self._signed_in(request)
+        if person is None:
+            raise Refused(401, "You are not signed in.")
+        if request.method != "GET" and not person.may_act and request.path != "/v1/logout":
+            raise Refused(403, f"{person.name} may look, and not act")
+        if request.path.startswith(FOR_ADMINS) and not person.is_admin:
+            raise Refused(403, "Only an admin may do this.")
+        return person
+
+    async def _login(self, request: web.Request) -> web.Response:
+        given = await decode(request, Login)
+        try:
+            person = await self._keys.holder(given.key) if given.key else self._door.enter(given.link)
+        except NotStored as error:
+            why = f"the console cannot store that it was used: {error}"
+            raise Refused(503, f"This link does not work now, because {why}. You can use a key.") from None
+        if person is None:
+            raise Refused(401, "This link was used before, or is too old.")
+        response = reply(self._me_of(person))
+        self._let_in(response, person, "with a key" if given.key else "by a link")
+        return response
+
+    def _let_in(self, response: web.Response, person: Person, how: str) -> None:
+        self._set_cookie(response, self._cookie, self._signer.session(person), SESSION_S, "Strict")
+        self._store.add_act(Deed(wall_ms(), person.name, SIGN_IN, how, 0, ""))
+
+    def _set_cookie(
+        self, response: web.Response, name: str, value: str, lives_s: int, same_site: str
+    ) -> None:
+        response.set_cookie(
+            name,
+            value,
+            max_age=lives_s,
+            httponly=True,
+            samesite=same_site,
+            secure=self._url.scheme == "https",
+            path=self._url.path or "/",
+        )
+
+    async def _begin_sign_in(self, request: web.Request) -> web.Response:
+        assert self._provider is not None
+        # Without --url, the Host header is a name of this machine: _check_origin lets no other in.
+        here = self._url.geturl() or f"http://{request.host}/"
+        try:
+            url, state, begun = await self._provider.begin(here.rstrip("/") + FINISH)
+        except SignInFailed as error:
+            return _refusal(error)
+        response = web.Response(status=303, headers={"Location": url})
+        # "Lax", because the browser comes back from another site.
+        self._set_cookie(response, self._begun_in(state), begun, LIVES_S, "Lax")
+        return response
+
+    def _begun_in(self, state: str) -> str:
+        """Returns the name of the cookie of one sign-in. A person may begin one in each of several tabs."""
+        return self._cookie + BEGUN + hashlib.blake2b(state.encode(), digest_size=4).hexdigest()
+
+    async def _finish_sign_in(self, request: web.Request) -> web.Response:
+        assert self._provider is not None
+        where = f"at {self._provider.name}"
+        cookie = self._begun_in(request.query.get("state", ""))
+        try:
+            person = await self._provider.finish(request.query, request.cookies.get(cookie, ""))
+        except SignInFailed as error:
+            if error.name:
+                self._store.add_act(Deed(wall_ms(), error.name, SIGN_IN, where, 0, str(error)))
+            response = _refusal(error)
+        else:
+            response = web.Response(status=303, headers={"Location": "./"})
+            self._let_in(response, person, where)
+        response.del_cookie(cookie, path=self._url.path or "/")
+        return response
+
+    async def _logout(self, request: web.Request) -> web.Response:
+        response = reply({})
+        response.del_cookie(self._cookie, path=self._url.path or "/")
+        return response
+
+    async def _me(self, request: web.Request) -> web.Response:
+        return reply(self._me_of(request[PERSON]))
+
+    def _me_of(self, person: Person) -> Me:
+        return Me(
+            person.name,
+            person.may_act,
+            person.is_admin,
+            self._name,
+            self._watcher.picture,
+            self._provider_name,
+        )
+
+    async def _page(self, request: web.Request) -> web.Response:
+        """The page. For a person who is signed in, it has the answer of /v1/me. So it shows its numbers without
+        another request."""
+        try:
+            person = await self._signed_in(request)
+        except Refused:  # the page asks again, and says why
+            person = None
+        known = self._me_of(person) if person else NotSignedIn(self._provider_name)
+        # No text of a task can end the element, because there is no "<" in the answer.
+        first = msgspec.json.encode(known).replace(b"<", b"\\u003c")
+        response = web.Response(
+            body=self._html.replace(FIRST, first, 1), content_type="text/html", charset="utf-8"
+        )
+        response.enable_compression()
+        return response
+
+    # --- what they ask --------------------------------------------------------------------------------------
+
+    async def _read(self, request: web.Request) -> web.Response:
+        return pass_on(await self._nodes.ask("GET", request.rel_url.raw_path_qs))
+
+    async def _act(self, request: web.Request) -> web.Response:
+        if request.path == SUBMIT:
+            request = request.clone(client_max_size=SUBMIT_BYTES_MAX)
+        body = await decode(request, dict[str, msgspec.Raw])
+        name = request[PERSON].name
+        if request.path == SUBMIT:
+            body["submitted_by"] = _raw(f"{name}, in the console")
+        else:
+            body["by"] = _raw(name)
+        if request.path == SUBMIT or request.path.endswith("/fire"):
+            # With an id of ours, a second request to another node submits nothing more.
+            ids = await self._nodes.ask("POST", "/v1/ids", b'{"count": 1}')
+            if ids.status != 200:
+                return pass_on(ids)
+            body["id"] = _raw(str(msgspec.json.decode(ids.body)["start"]))
+        answer = await self._nodes.ask("POST", request.rel_url.raw_path, msgspec.json.encode(body))
+        if answer.status in (200, 409, 504):  # in all other cases, nothing can have happened
+            self._store.add_act(_told(name, request.path, body, answer))
+        return pass_on(answer)
+
+    async def _key(self, request: web.Request) -> web.Response:
+        """The id of the task with this key."""
+        queue, key = request.query.get("queue", "default"), request.query.get("key", "")
+        return reply({"id": id_text(keyed_id(queue, key))})
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        """Server-sent events: ``points`` once, and then each new ``picture``."""
+        response = web.StreamResponse(headers={"X-Accel-Buffering": "no"})
+        response.content_type = "text/event-stream"
+        _protect(response)
+        await response.prepare(request)
+        seen = None
+        # Until the page is closed, or it is not known whether the person may stay. Then the browser asks again.
+        with suppress(ConnectionError, Refused), self._watcher.watched():
+            points = _event("points", list(self._watcher.points))
+            await response.write(f"retry: {RETRY_MS}\n".encode() + points)
+            while await self._signed_in(request):
+                try:
+                    seen = await asyncio.wait_for(self._watcher.newer(seen), ALIVE_S)
+                    await response.write(_event("picture", seen))
+                except TimeoutError:
+                    await response.write(b": alive\n\n")
+        return response
+
+
+def _event(name: str, content: Any) -> bytes:
+    return b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(content))
+
+
+def _raw(text: str) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.json.encode(text))
+
+
+def _told(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) -> Deed:
+    """Returns what a person did, for the list of all acts.
+
+    ``path``: /v1/KIND, /v1/KIND/ACT or /v1/KIND/NAME/ACT."""
+    _, _, kind, *names = path.split("/")
+    act = names[-1] if names else "submit"
+    count = len(msgspec.json.decode(body["ids"], type=list[str])) if "ids" in body else 1
+    target = kind if count > 1 else kind.removesuffix("s")
+    if len(names) == 2:
+        target += f" {names[0]}"
+    for field in ("handler", "partition"):
+        if field in body:
+            target += f" {msgspec.json.decode(body[field])}"
+    outcome = "" if answer.status == 200 else error_of(answer)
+    return Deed(wall_ms(), name, act, target, count if kind in ("tasks", "suspects") else 0, outcome)
+
+
+def _refusal(error: SignInFailed) -> web.Response:
+    """A page of its own, because the browser comes from elsewhere, and no script has sent the request."""
+    text = (
+        '<!doctype html><html lang="en"><meta charset="utf-8"><title>Oncekeeper</title>'
+        '<meta name="viewport" content="width=device-width"><link rel="stylesheet" href="console.css">'
+        '<main class="signed-out"><svg class="mark" viewBox="0 0 20 20" aria-hidden="true">'
+        '<path d="M10 2a8 8 0 1 0 8 8"/><circle cx="10" cy="10" r="2.6"/></svg>'
+        f"<h1>Oncekeeper</h1><p>{html.escape(str(error))}</p>"
+        '<p><a class="act" href="./">Back to the console</a></p></main></html>'
+    )
+    return web.Response(text=text, status=403, content_type="text/html")
+
+
+def _protect(response: web.StreamResponse) -> None:
+    response.headers["Content-Security-Policy"] = POLICY
+    response.headers["X-Content-Type-Options"] = "nosniff"
+    response.headers["Referrer-Policy"] = "no-referrer"
+    response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
+    response.headers.setdefault("Cache-Control", "no-store")
+
+
+def _load(path: Path) -> Asset:
+    content = path.read_bytes()
+    etag = f'"{hashlib.blake2b(content, digest_size=8).hexdigest()}"'
+    return Asset(KINDS[path.suffix], gzip.compress(content, mtime=0), etag)
+
+
+def _serve(asset: Asset) -> Callable[[web.Request], Awaitable[web.Response]]:
+    # The browser keeps the file, but asks each time whether it is still the same.
+    headers = {"ETag": asset.etag, "Cache-Control": "no-cache"}
+    charset = None if asset.kind == "font/woff2" else "utf-8"
+
+    async def serve(request: web.Request) -> web.Response:
+        if request.headers.get("If-None-Match") == asset.etag:
+            return web.Response(status=304, headers=headers)
+        if "gzip" in request.headers.get("Accept-Encoding", ""):
+            packed = {**headers, "Content-Encoding": "gzip"}
+            return web.Response(body=asset.packed, headers=packed, content_type=asset.kind, charset=charset)
+        return web.Response(
+            body=gzip.decompress(asset.packed), headers=headers, content_type=asset.kind, charset=charset
+        )
+
+    return serve
+
+
+# --- the process --------------------------------------------------------------------------------------------
+
+PORTS = range(8300, 8310)
+STOP_S = 1.0  # open streams have no end of their own
+
+
+async def serve(console: Console, host: str, ports: Sequence[int], ready: Callable[[int], None]) -> None:
+    """Listens on the first free of these ports, tells it, and serves until SIGTERM or Ctrl-C.
+    Raises OSError if none is free."""
+    runner = web.AppRunner(console.app(), access_log=None, shutdown_timeout=STOP_S)
+    await runner.setup()
+    ending = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, ending.set)
+    try:
+        ready(await _listen(runner, host, ports))
+        await ending.wait()
+    finally:
+        await runner.cleanup()
+
+
+async def _listen(runner: web.AppRunner, host: str, ports: Sequence[int]) -> int:
+    for port in ports:
+        try:
+            await web.TCPSite(runner, host, port).start()
+        except OSError:
+            if port == ports[-1]:
+                raise
+        else:
+            return int(runner.addresses[0][1])
+    raise OSError("no port was named")

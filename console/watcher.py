@@ -1,0 +1,206 @@
+"""Asks the nodes again and again how the cluster is, and tells all open pages.
+
+It asks once a second while somebody looks, and every three seconds otherwise. Pages get the newest picture only: a
+slow page skips those in between, so nothing is queued for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+import msgspec
+
+from oncekeeper.console.aside import Aside
+from oncekeeper.console.nodes import Nodes
+from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.operations.needs import (
+    CAUSE_HOURS,
+    Causes,
+    KnownCause,
+    Need,
+    Queues,
+    Status,
+    Suspect,
+    Suspects,
+    needs,
+)
+
+LOOK_S = 1.0
+IDLE_LOOK_S = 3.0
+POINTS_MAX = 600
+HELD_MAX = 100
+
+_log = logging.getLogger("oncekeeper.console")
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+class Point(msgspec.Struct, frozen=True, array_like=True):
+    """What happened between two looks; the charts are drawn from these."""
+
+    at_ms: int
+    executed_a_second: float
+    waiting: int
+    dead: int
+
+
+class Picture(msgspec.Struct, frozen=True, kw_only=True):
+    at_ms: int
+    error: str = ""  # why there is nothing new; then the rest is from before
+    tasks: dict[str, int] = {}
+    held: int = 0
+    fresh: bool = True
+    nodes: tuple[dict[str, Any], ...] = ()
+    partitions: tuple[dict[str, Any], ...] = ()
+    unreachable: tuple[str, ...] = ()
+    voters: tuple[str, ...] = ()
+    queues: tuple[dict[str, Any], ...] = ()
+    needs: tuple[Need, ...] = ()
+    aside: tuple[Need, ...] = ()
+    point: Point | None = None
+
+
+class NoAnswer(Exception):
+    """The nodes did not answer as they should."""
+
+
+class Watcher:
+    def __init__(self, nodes: Nodes, aside: Aside) -> None:
+        self._nodes = nodes
+        self._aside = aside
+        self.picture: Picture | None = None
+        self.points: deque[Point] = deque(maxlen=POINTS_MAX)
+        self._changed = asyncio.Condition()
+        self._looking = 0
+        self._asked = asyncio.Event()  # somebody began to look
+        self._executed: tuple[float, int] | None = None
+        self._dead_seen = 0, 2  # how many, and how often the causes were read since
+        self._caused: tuple[KnownCause, ...] = ()
+        self._uncaused = ""  # why the causes could not be read
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """While a page is open, the nodes are asked more often."""
+        self._looking += 1
+        self._asked.set()
+        try:
+            yield
+        finally:
+            self._looking -= 1
+
+    async def newer(self, seen: Picture | None) -> Picture:
+        """Waits for another picture than ``seen``."""
+        async with self._changed:
+            while self.picture is None or self.picture is seen:
+                await self._changed.wait()
+            return self.picture
+
+    async def run(self) -> None:
+        while True:
+            try:
+                picture = await self._look()
+            except NoAnswer as error:
+                picture = self._from_before(str(error))
+            except Exception:  # noqa: BLE001 - a bug must not end all later looks; it is logged, and pages say it
+                _log.exception("the console could not look at the cluster")
+                picture = self._from_before("this is a fault of the console; its log tells more")
+            async with self._changed:
+                self.picture = picture
+                self._changed.notify_all()
+            self._asked.clear()
+            if self._looking:
+                await asyncio.sleep(LOOK_S)
+            else:
+                try:
+                    await asyncio.wait_for(self._asked.wait(), IDLE_LOOK_S)
+                except TimeoutError:
+                    continue
+
+    def _from_before(self, error: str) -> Picture:
+        before = self.picture or Picture(at_ms=wall_ms())
+        return msgspec.structs.replace(before, error=error, point=None)
+
+    async def _look(self) -> Picture:
+        raw = await self._ask("/v1/status")
+        status = _convert(raw, Status)
+        raw_queues = await self._ask("/v1/queues")
+        queues = _convert(raw_queues, Queues).queues
+        suspects: tuple[Suspect, ...] = ()
+        if status.held:
+            suspects = _convert(await self._ask(f"/v1/suspects?limit={HELD_MAX}"), Suspects).suspects
+        causes = await self._causes(status.tasks.get("dead", 0))
+        point = self._point(status)
+        if point is not None:
+            self.points.append(point)
+        found, aside = self._aside.part(
+            needs(status, suspects, causes, queues), status.fresh, do_all_answer=not status.unreachable
+        )
+        return Picture(
+            at_ms=wall_ms(),
+            tasks=status.tasks,
+            held=status.held,
+            fresh=status.fresh,
+            nodes=tuple(raw["nodes"]),
+            partitions=tuple(raw["partitions"]),
+            unreachable=status.unreachable,
+            voters=status.voters or (*(node.node for node in status.nodes), *status.unreachable),
+            queues=tuple(raw_queues["queues"]),
+            needs=found,
+            aside=aside,
+            point=point,
+        )
+
+    async def _causes(self, dead: int) -> tuple[KnownCause, ...]:
+        """The causes are read again only if the number of dead letters has changed."""
+        seen, looks = self._dead_seen
+        looks = looks + 1 if dead == seen else 1
+        if looks <= 2:  # nodes record an attempt a moment after the ledger counts it, so look again once
+            try:
+                found = _convert(await self._ask(f"/v1/errors?hours={CAUSE_HOURS}"), Causes)
+                if found.unreachable:
+                    looks = 0  # ask again at the next look
+                # What is known from before is better than an answer without some nodes, unless tasks were retried.
+                if not found.unreachable or not 0 < sum(one.dead for one in self._caused) <= dead:
+                    self._caused = found.errors
+                self._uncaused = ""
+            except NoAnswer as error:  # for example, release 107214b7 has no /v1/errors
+                looks = 0
+                if str(error) != self._uncaused:
+                    self._uncaused = str(error)
+                    _log.warning("the causes of dead tasks are unknown: %s", error)
+            self._dead_seen = dead, looks
+        return self._caused if dead else ()
+
+    def _point(self, status: Status) -> Point | None:
+        now, executed = time.monotonic(), status.tasks.get("executed", 0)
+        # While a node reads its ledger after a start, it counts old tasks anew. They were not executed just now.
+        before, self._executed = self._executed, (now, executed) if status.fresh else None
+        if before is None or not status.fresh:
+            return None
+        a_second = max(0, executed - before[1]) / max(now - before[0], 0.001)
+        return Point(
+            wall_ms(), round(a_second, 1), status.tasks.get("waiting", 0), status.tasks.get("dead", 0)
+        )
+
+    async def _ask(self, path: str) -> dict[str, Any]:
+        answer = await self._nodes.ask("GET", path)
+        try:
+            document = msgspec.json.decode(answer.body, type=dict[str, Any])
+        except UNDECODABLE as error:
+            raise NoAnswer(f"{path}: a node answered {answer.status}, and no JSON: {error}") from error
+        if answer.status != 200:
+            raise NoAnswer(str(document.get("error") or f"{path}: a node answered {answer.status}"))
+        return document
+
+
+def _convert(document: dict[str, Any], kind: type[S]) -> S:
+    try:
+        return msgspec.convert(document, kind)
+    except msgspec.ValidationError as error:
+        raise NoAnswer(f"a node of another release answered: {error}") from error

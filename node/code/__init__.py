@@ -1,0 +1,1 @@
+"""Deployed code on a node: tries it, and changes the workers over to it."""

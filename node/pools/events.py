@@ -1,0 +1,187 @@
+"""The settings of the worker pools, the events that they report to the node, and their statistics."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from typing import assert_never
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.worker.messages import RecentMean
+from oncekeeper.worker.output import Line
+from oncekeeper.worker.work_journal import COROUTINE_CELLS, THREAD_CELLS
+
+_log = logging.getLogger("oncekeeper.node")
+
+
+class WorkerStartError(Exception):
+    """The application cannot be loaded; the text has the error's line and a shortened traceback."""
+
+
+class PoolSettings(msgspec.Struct, frozen=True):
+    cpu_workers: int = 2  # processes; started only if there is a CPU handler
+    isolated_workers: int = 8  # processes at most; one if there is an isolated handler, others on demand
+    io_workers: int = 1  # processes; at least one: it validates bodies and runs checks
+    io_threads: int = 128  # at most, in each I/O process (worker/room.py)
+    async_tasks_max: int = 1024  # coroutines at a time in each I/O process
+    memory_bytes_max: int = 1 << 30  # resident, of one worker process; 0: unlimited
+    worker_start_ms_max: int = 600_000
+    restart_delay_s: float = 0.2  # after a failed start; doubled up to:
+    restart_delay_s_max: float = 10.0
+    journal_bytes: int = 4 * 1024 * 1024
+    umask: int = -1  # of the processes; -1: the node's own
+    program: str = ""  # runs in place of the worker in Python; relative to the application's folder
+
+    def __post_init__(self) -> None:
+        for name, low, high in (
+            ("cpu_workers", 0, 512),
+            ("isolated_workers", 1, 512),
+            ("io_workers", 1, 64),
+            ("io_threads", 1, THREAD_CELLS),
+            ("async_tasks_max", 1, COROUTINE_CELLS),
+        ):
+            value = getattr(self, name)
+            if not low <= value <= high:
+                raise ValueError(f"{name}={value} must be from {low} to {high}")
+
+
+class WorkerStarted(msgspec.Struct, frozen=True):
+    pid: int
+    kind: str
+
+
+KILLED_FOR = ("ttr", "memory", "fenced", "crashed")
+"""A task outran its time-to-run, the process took too much memory, the node lost its lease, or nobody killed it."""
+
+
+class WorkerEnded(msgspec.Struct, frozen=True):
+    pid: int
+    kind: str
+    why: str
+    in_doubt: int  # tasks that were running, or whose end is unknown
+    killed_for: str = ""  # one of KILLED_FOR; empty: it ended as it should
+
+
+class WorkerFailed(msgspec.Struct, frozen=True):
+    """The worker ended before it could run a task. Another one is started after ``retry_s``."""
+
+    kind: str
+    error: str
+    retry_s: float
+
+
+class Printed(msgspec.Struct, frozen=True):
+    pid: int
+    kind: str
+    line: Line
+
+
+class RoomChanged(msgspec.Struct, frozen=True):
+    """``slots`` tasks of a lane can run at once now."""
+
+    slots: int
+    lane: str = "io"
+
+
+class HandlerMoved(msgspec.Struct, frozen=True):
+    """The tasks of a handler go to the processes for handlers that compute now, or no longer."""
+
+    handler: str
+    computes: bool
+
+
+class HandlersChanged(msgspec.Struct, frozen=True):
+    """New workers run other code than those before."""
+
+
+PoolEvent = (
+    WorkerStarted | WorkerEnded | WorkerFailed | Printed | RoomChanged | HandlerMoved | HandlersChanged
+)
+
+
+def log_event(event: PoolEvent, *, stopping: bool) -> None:
+    """Writes the event to the node's log. While the node is stopping, the end of a worker is no warning."""
+    match event:
+        case Printed(pid, _, line):
+            about = {"worker": pid, "logger": line.logger, "exception": line.exception}
+            about |= {"task": line.task, "handler": line.handler, "attempt": line.attempt}
+            _log.log(line.level, "%s", line.text, extra={"about": about})
+        case WorkerStarted(pid, kind):
+            _log.info("worker %d started (%s)", pid, kind)
+        case WorkerEnded(pid, kind, why, in_doubt, _):
+            level = logging.INFO if stopping and not in_doubt else logging.WARNING
+            _log.log(level, "worker %d ended (%s): %s; %d tasks in doubt", pid, kind, why, in_doubt)
+        case WorkerFailed(kind, error, retry_s):
+            _log.error("a worker could not start (%s), again in %.1f s: %s", kind, retry_s, error)
+        case RoomChanged(slots, lane):
+            _log.debug("up to %d tasks can run at once now (%s)", slots, lane)
+        case HandlerMoved(handler, True):
+            _log.warning(
+                "%s has turned out to compute, so its tasks run in other processes from now on. These have "
+                'module-level objects of their own. If it needs those of the other handlers, declare kind="io"',
+                handler,
+            )
+        case HandlerMoved(handler, _):
+            _log.info("%s no longer computes, so its tasks run beside the other I/O handlers again", handler)
+        case HandlersChanged():
+            _log.info("new workers run the new code, and the old ones finish their tasks")
+        case _:
+            assert_never(event)
+
+
+class Histogram:
+    """Counts durations by size, for people (node/telemetry/metrics.py)."""
+
+    __slots__ = ("counts", "sum_s")
+    LIMITS_S = (0.0001, 0.0005, 0.002, 0.01, 0.05, 0.2, 1.0, 5.0, 30.0, 300.0, 3600.0)
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(self.LIMITS_S) + 1)  # the last one: longer than all limits
+        self.sum_s = 0.0
+
+    def add(self, duration_s: float, times: int = 1) -> None:
+        self.counts[bisect_left(self.LIMITS_S, duration_s)] += times
+        self.sum_s += duration_s * times
+
+
+class HandlerStats(msgspec.Struct):
+    tasks: int = 0
+    errors: int = 0
+    run_us: float = 0.0  # of a task, on average
+    killed: int = 0  # at their time-to-run
+    durations: Histogram = msgspec.field(default_factory=Histogram)
+    _run_us: RecentMean = msgspec.field(default_factory=RecentMean)
+
+    def add(self, tasks: int, errors: int, killed: int, busy_us: int) -> None:
+        if busy_us:  # 0: the worker died, so it is unknown how long its tasks took
+            self.run_us = self._run_us.add(tasks, busy_us)
+            self.durations.add(busy_us / tasks / 1e6, tasks)
+        self.tasks += tasks
+        self.errors += errors
+        self.killed += killed
+
+
+class WorkerStats(msgspec.Struct, frozen=True):
+    pid: int
+    kind: str
+    ready: bool
+    tasks: int  # handed over and not reported
+    rss_bytes: int
+
+
+class AtWork(msgspec.Struct, frozen=True):
+    handlers: frozenset[str] = frozenset()
+    """Those with tasks that a worker or a program has got, and whose time to run is not over. Also those whose
+    tasks wait for a worker that has such tasks."""
+    overdue: dict[str, list[TaskId]] = {}
+    """For each handler: the tasks that have outrun their time, and have not ended."""
+
+
+class PoolStats(msgspec.Struct, frozen=True):
+    handlers: dict[str, HandlerStats]
+    workers: tuple[WorkerStats, ...]
+    queued: dict[str, int]  # tasks, by lane
+    restarts: int
+    doubts_dropped: bool  # there was no room for more evidence of tasks in doubt

@@ -1,0 +1,358 @@
+"""Tasks that programs elsewhere fetch over HTTP, run, and answer for. docs/guides/other-languages.md tells it from
+their side.
+
+A task that waits here has never started. When a program asks for tasks, the node first marks them as started in
+the work journal, and then sends them. From then on each has its time to run. If no answer comes within it, the task
+is in doubt, because this node cannot stop that program. If the node gives the task up before that time is over, it
+tells how much is left, so that no other program gets the task meanwhile.
+
+The answer with the tasks may be lost on its way. So each request has a name, which the program chooses: if it asks
+again under the same name, it gets the same tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+
+import msgspec
+from attrs import define, field
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.node.pools.events import PoolEvent, RoomChanged
+from oncekeeper.node.pools.slot import Handed
+from oncekeeper.worker.messages import (
+    TOO_LATE,
+    Culprit,
+    Ended,
+    HandlerInfo,
+    Mode,
+    Part,
+    Report,
+    Work,
+    pulled_lane,
+)
+from oncekeeper.worker.work_journal import State
+
+PULLED = "pulled"
+FETCH_BYTES_MAX = 4 << 20  # of the arguments in one answer; one task always fits
+LOOK_S = 0.1  # how often to look for tasks whose time to run is over
+ROOM_KEPT_S = 5.0  # programs that ask again within this time find tasks that were claimed for them
+
+_STATES = {Ended.DONE: State.FINISHED, Ended.RAISED: State.FAILED, Ended.INVALID: State.REFUSED}
+
+
+class PulledTask(msgspec.Struct, eq=False):
+    """One task of a Work."""
+
+    work: Work
+    info: HandlerInfo
+    at: int
+    task_id: TaskId
+    request: str = ""
+    sent_ns: int = 0  # CLOCK_BOOTTIME
+    until_ns: int = 0
+    sent_ms: int = 0  # epoch
+
+    @property
+    def key(self) -> tuple[int, TaskId]:
+        return self.work.fence, self.task_id
+
+    @property
+    def left_ms(self) -> int:
+        """How much time the program has from now on; 0: without end."""
+        return max(1, (self.until_ns - _now_ns()) // 1_000_000) if self.until_ns else 0
+
+
+class PulledEnd(msgspec.Struct, frozen=True):
+    """How a task ended, as the program says.
+
+    The words mean the same if the program was asked whether a lost task took effect. So if the program that had the
+    lost task answers late, that answers the question, too."""
+
+    fence: int
+    task: TaskId
+    ended: str  # a key of ENDS
+    result: bytes | None = None
+    error: str = ""
+    again_ms: int = 0
+
+
+ENDS = {
+    "done": {Mode.RUN: Ended.DONE, Mode.CHECK: Ended.TRUE},
+    "failed": {Mode.RUN: Ended.RAISED, Mode.CHECK: Ended.FALSE},
+    "refused": {Mode.RUN: Ended.INVALID, Mode.CHECK: Ended.FALSE},
+    "doubt": {Mode.RUN: Ended.CRASHED, Mode.CHECK: Ended.UNSURE},
+}
+
+
+@define(eq=False, slots=False)
+class PulledTasks:
+    """``hand_over`` writes a Work to the journal, and returns None if there is no room. ``tell`` reports."""
+
+    _hand_over: Callable[[Work, HandlerInfo], Handed | None]
+    _tell: Callable[[Handed | None, Report], None]
+    _has_lease: Callable[[], bool]
+    _on_event: Callable[[PoolEvent], None]
+
+    _waiting: dict[str, deque[PulledTask]] = field(factory=dict, init=False)
+    _handed: dict[int, Handed] = field(factory=dict, init=False)
+    """By Work number, while a program has some of its tasks, or some still wait."""
+    _out: dict[tuple[int, TaskId], PulledTask] = field(factory=dict, init=False)
+    # How many tasks of each handler requests that wait want, are claimed at most, and were needed of late.
+    _wanted: Counter[str] = field(factory=Counter, init=False)
+    _room: Counter[str] = field(factory=Counter, init=False)
+    _peak: Counter[str] = field(factory=Counter, init=False)
+    _news: asyncio.Event = field(factory=asyncio.Event, init=False)
+    _looking: asyncio.TimerHandle | None = field(default=None, init=False)
+    _easing: asyncio.TimerHandle | None = field(default=None, init=False)
+    _stopping = False
+
+    @property
+    def waiting(self) -> int:
+        return sum(map(len, self._waiting.values()))
+
+    def fetched_handlers(self) -> set[str]:
+        """Returns the handlers of the tasks that programs have now."""
+        return {task.work.handler for task in self._out.values()}
+
+    def put(self, work: Work, info: HandlerInfo) -> None:
+        tasks = self._waiting.setdefault(work.handler, deque())
+        tasks.extend(PulledTask(work, info, at, task_id) for at, task_id in enumerate(work.ids))
+        self.wake()
+
+    def wake(self) -> None:
+        """Lets requests look again."""
+        self._news.set()
+        self._news = asyncio.Event()
+
+    # --- what programs ask -------------------------------------------------------------------------------------
+
+    async def fetch(
+        self,
+        handlers: Sequence[str],
+        tasks_max: int,
+        wait_s: float,
+        request: str,
+        is_gone: Callable[[], bool],
+    ) -> list[PulledTask]:
+        """Returns tasks of these handlers, and waits for the first one up to ``wait_s``.
+
+        ``is_gone``: whether the program has closed its connection, so that it would not get them.
+        """
+        deadline_s = time.monotonic() + wait_s
+        wanted = dict.fromkeys(handlers, tasks_max)
+        self._wanted.update(wanted)
+        self._note_need(wanted)
+        try:
+            while True:
+                if found := [task for task in self._out.values() if task.request == request]:
+                    return found
+                left_s = deadline_s - time.monotonic()
+                if self._stopping or is_gone():
+                    return []
+                if found := self._take(handlers, tasks_max, request):
+                    return found
+                if left_s <= 0:
+                    return []
+                # Look at times without news, too: the program may be gone.
+                await _wait(self._news, min(left_s, 1.0))
+        finally:
+            self._wanted.subtract(wanted)
+
+    def answer(self, answers: Sequence[PulledEnd]) -> list[PulledEnd]:
+        """Records how tasks ended. Returns the answers for tasks that no program has any more."""
+        late, ends = [], []
+        for each in answers:
+            task = self._out.get((each.fence, each.task))
+            if task is None:
+                late.append(each)
+            else:
+                ended = ENDS[each.ended][task.work.mode]
+                results = (each.result,) if each.result is not None and ended is Ended.DONE else None
+                part = Part(task.at, 1, ended, results, each.error, again_ms=each.again_ms)
+                ends.append(self._take_back(task, part))
+        self._report(ends)
+        return late
+
+    def extend(self, fence: int, task_id: TaskId, ms: int) -> bool:
+        """Lets a task run for so long from now, if its time ends earlier. Returns False if no program has it."""
+        task = self._out.get((fence, task_id))
+        if task is not None and task.until_ns:
+            task.until_ns = max(task.until_ns, _now_ns() + ms * 1_000_000)
+        return task is not None
+
+    def _take(self, handlers: Sequence[str], tasks_max: int, request: str) -> list[PulledTask]:
+        found: list[PulledTask] = []
+        if not self._has_lease():
+            return found
+        now_ns, now_ms = _now_ns(), time.time_ns() // 1_000_000
+        size = 0
+        for task in self._next(handlers):
+            size += len(task.work.bodies[task.at])
+            if found and size > FETCH_BYTES_MAX:
+                self._waiting[task.work.handler].appendleft(task)
+                break
+            if task.work.start_by_ms and now_ns > task.work.start_by_ms * 1_000_000:
+                self._give_back(task, TOO_LATE)
+                continue
+            handed = self._handed.get(task.work.number) or self._hand_over(task.work, task.info)
+            if handed is None:  # there is room again when the ledger has confirmed how earlier tasks ended
+                self._waiting[task.work.handler].appendleft(task)
+                break
+            self._handed[task.work.number] = handed
+            handed.record.states[task.at] = State.STARTED
+            task.request, task.sent_ns, task.sent_ms = request, now_ns, now_ms
+            task.until_ns = now_ns + task.work.ttr_ms * 1_000_000 if task.work.ttr_ms else 0
+            self._out[task.key] = task
+            found.append(task)
+            if len(found) == tasks_max:
+                break
+        if found and self._looking is None:
+            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        return found
+
+    def _next(self, handlers: Sequence[str]) -> Iterator[PulledTask]:
+        for handler in handlers:
+            tasks = self._waiting.get(handler)
+            while tasks:
+                yield tasks.popleft()
+
+    # --- how tasks end -----------------------------------------------------------------------------------------
+
+    def _take_back(self, task: PulledTask, part: Part) -> tuple[PulledTask, Part]:
+        """Marks how a task ended that a program had. ``_report`` must follow."""
+        del self._out[task.key]
+        if task.work.mode is Mode.RUN and part.ended in _STATES:
+            self._handed[task.work.number].record.states[task.at] = _STATES[part.ended]
+        return task, part
+
+    def _report(self, ends: list[tuple[PulledTask, Part]]) -> None:
+        """Reports the tasks of each Work together, because a program answers for many at once."""
+        now_ns, now_ms = _now_ns(), time.time_ns() // 1_000_000
+        ends.sort(key=lambda end: (end[0].work.number, end[0].at))
+        for number, some in groupby(ends, key=lambda end: end[0].work.number):
+            tasks, parts = zip(*some, strict=True)
+            handed = self._handed[number]
+            if handed.untold == len(tasks):
+                del self._handed[number]
+            busy_us = sum(now_ns - task.sent_ns for task in tasks) // 1000
+            began_ms = min(task.sent_ms for task in tasks)
+            self._tell(handed, Report(number, tuple(_united(parts)), began_ms, now_ms, busy_us, 0))
+
+    def _give_back(self, first: PulledTask, why: str) -> None:
+        """Reports a task that was taken out of those that wait, and all others of its Work that wait, as not
+        started."""
+        work, waiting = first.work, self._waiting[first.work.handler]
+        others = [task for task in waiting if task.work is work]
+        for task in others:
+            waiting.remove(task)
+        handed = self._handed.get(work.number)
+        parts = tuple(_united(Part(task.at, 1, Ended.NOT_STARTED, None, why) for task in (first, *others)))
+        if handed is not None and handed.untold == 1 + len(others):
+            del self._handed[work.number]
+        self._tell(handed, Report(work.number, parts, 0, time.time_ns() // 1_000_000, 0, 0))
+
+    def _look(self) -> None:
+        """Looks for tasks whose time to run is over."""
+        self._looking = None
+        now_ns = _now_ns()
+        for task in [task for task in self._out.values() if task.until_ns and task.until_ns <= now_ns]:
+            self._lose(task, "the program that fetched it did not answer within its time to run")
+        if self._out:
+            self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+
+    def _lose(self, task: PulledTask, why: str, culprit: Culprit = Culprit.ITSELF) -> None:
+        ended = Ended.UNSURE if task.work.mode is Mode.CHECK else Ended.TIMED_OUT
+        # In whole seconds, so that the tasks of one request share a settlement.
+        left_ms = 1000 * math.ceil(max(0, task.until_ns - _now_ns()) / 1e9)
+        part = Part(task.at, 1, ended, None, why, again_ms=left_ms, culprit=culprit)
+        self._report([self._take_back(task, part)])
+
+    def stop_task(self, task_id: TaskId) -> None:
+        """The task was cancelled. A program that has it is not told before it answers."""
+        waiting = [task for tasks in self._waiting.values() for task in tasks if task.task_id == task_id]
+        for task in waiting:
+            self._waiting[task.work.handler].remove(task)
+            self._give_back(task, "a task in it was cancelled")
+        for task in [task for task in self._out.values() if task.task_id == task_id]:
+            self._lose(task, "it was cancelled while a program had it")
+
+    def return_waiting(self, why: str) -> None:
+        for task in self._next(tuple(self._waiting)):
+            self._give_back(task, why)
+
+    def lose_all(self, why: str) -> None:
+        """Nobody may count on this node's claims any more."""
+        for task in list(self._out.values()):
+            self._lose(task, why, Culprit.NODE)
+
+    async def stop(self, grace_s: float, why: str) -> None:
+        """Gives out no more tasks, and waits for answers up to ``grace_s``."""
+        self._stopping = True
+        self.wake()
+        deadline_s = time.monotonic() + grace_s
+        while self._out and time.monotonic() < deadline_s:
+            await asyncio.sleep(0.01)
+        self.lose_all(why)
+        for timer in (self._looking, self._easing):
+            if timer is not None:
+                timer.cancel()
+
+    # --- how many are claimed for them ---------------------------------------------------------------------------
+
+    def _need(self) -> Counter[str]:
+        return self._wanted + Counter(task.work.handler for task in self._out.values())
+
+    def _note_need(self, handlers: Iterable[str]) -> None:
+        need = self._need()
+        self._peak |= need
+        for handler in handlers:
+            if need[handler] > self._room[handler]:
+                self._set_room(handler, need[handler])
+        if self._easing is None:
+            self._easing = asyncio.get_running_loop().call_later(ROOM_KEPT_S, self._ease)
+
+    def _ease(self) -> None:
+        """Claims fewer tasks if programs have asked for fewer of late."""
+        self._easing = None
+        for handler, room in list(self._room.items()):
+            if self._peak[handler] < room:
+                self._set_room(handler, self._peak[handler])
+        self._peak = self._need()
+        if +self._room:
+            self._easing = asyncio.get_running_loop().call_later(ROOM_KEPT_S, self._ease)
+
+    def _set_room(self, handler: str, room: int) -> None:
+        self._room[handler] = room
+        # These tasks count as long, and a tenth of the slots is kept for short ones (node/coordinator/lanes.py).
+        self._on_event(RoomChanged(room + room // 9 + 1, pulled_lane(handler)))
+
+
+def _united(parts: Iterable[Part]) -> Iterator[Part]:
+    """Makes one part of neighbours that ended alike, if they have no results."""
+
+    def kind(numbered: tuple[int, Part]) -> object:
+        number, part = numbered
+        return part.at - number, part.ended, part.error, part.again_ms, part.results and number
+
+    for _, some in groupby(enumerate(parts), key=kind):
+        alike = [part for _, part in some]
+        yield msgspec.structs.replace(alike[0], count=len(alike))
+
+
+async def _wait(news: asyncio.Event, seconds: float) -> None:
+    try:
+        async with asyncio.timeout(seconds):
+            await news.wait()
+    except TimeoutError:
+        pass
+
+
+def _now_ns() -> int:
+    return time.clock_gettime_ns(BOOT_CLOCK)

@@ -1,0 +1,282 @@
+"""A worker slot: a journal, and the process that writes it now. When the process ends,
+another one takes the journal.
+
+A process *retires* when a task in it has exceeded its time-to-run, or when it uses too much memory. Then no more
+tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all its tasks
+would be in doubt, and for most handlers each of them would need a check or a person.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from oncekeeper.context import TaskProgress
+from oncekeeper.node.pools.memory_bound import MemoryBound
+from oncekeeper.node.pools.process import WorkerProcess
+from oncekeeper.worker.causes import cause_of_text
+from oncekeeper.worker.messages import (
+    APART,
+    COMPUTING,
+    Culprit,
+    Ended,
+    HandlerInfo,
+    Mode,
+    Part,
+    Report,
+    Work,
+)
+from oncekeeper.worker.room import ROOM_MIN
+from oncekeeper.worker.work_journal import SOME_POSITION, Journal, Record, State
+
+SILENT_NS = 5_000_000_000
+SILENT_COMPUTED_NS = 2_000_000_000
+"""A process counts as silent if it has had no pulse for SILENT_NS, and has used this much processor time since.
+One that has used less may only be waiting for a processor."""
+SLOW_NS = 1_000_000_000
+"""A process that runs one task at a time counts as blocked if other tasks wait behind one that runs this long."""
+UNTOLD, TOLD, RELEASED = 0, 1, 2
+_RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
+
+
+class Handed:
+    """A Work that was handed over, until its record is freed."""
+
+    __slots__ = ("info", "journal", "progress", "record", "stopped", "timed_out", "told", "untold", "work")
+
+    def __init__(self, work: Work, info: HandlerInfo, record: Record, journal: Journal) -> None:
+        self.work = work
+        self.info = info
+        self.journal = journal
+        self.record = record
+        self.told = bytearray(len(work.bodies))
+        self.untold = len(work.bodies)
+        self.progress: dict[str, TaskProgress] = {}  # what running tasks have told, by id
+        self.stopped: set[int] = set()  # positions of tasks that somebody wants to be stopped
+        self.timed_out: set[int] = set()  # positions of tasks that have exceeded their time-to-run
+
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the tasks run on the event loop of their process, and so need no threads."""
+        return self.work.mode is Mode.RUN and self.info.is_async
+
+    def is_stopped(self, position: int) -> bool:
+        """``position``: as in a cell of the journal."""
+        if position == SOME_POSITION:
+            # The last one that has started. Earlier ones may have ended in doubt, and keep their mark.
+            position = bytes(self.record.states).rfind(State.STARTED)
+        return position in self.stopped
+
+    def take(self, part: Part) -> bool:
+        """Records that a part was reported. Returns False if the part is not valid."""
+        at, end = part.at, part.at + part.count
+        if at < 0 or part.count < 1 or end > len(self.told):
+            return False
+        if self.told.count(UNTOLD, at, end) != part.count:
+            return False
+        if part.results is not None and len(part.results) != part.count:
+            return False
+        self.told[at:end] = bytes((TOLD,)) * part.count
+        self.untold -= part.count
+        return True
+
+    def hung(self) -> int:
+        """Returns how many tasks have exceeded their time-to-run and not ended."""
+        return sum(self.told[position] == UNTOLD for position in self.timed_out)
+
+    def release(self, at: int, count: int) -> bool:
+        """Releases the marks of some positions. Returns True if the record is not needed any more."""
+        # Release only positions that were reported. The marks of the others are still needed.
+        self.told[at : at + count] = self.told[at : at + count].translate(_RELEASE)
+        return self.told.count(RELEASED) == len(self.told)
+
+
+class Look(msgspec.Struct):
+    """What a look at one process has found."""
+
+    in_time: int = 0  # running tasks that have not exceeded their time-to-run
+    in_vain: int = 0  # those of them that cannot go on, because another task holds up the process
+    next_s: float = math.inf  # until one of them exceeds it
+    cancelled: int = 0  # coroutines that have exceeded it, and still run
+    to_cancel: list[tuple[int, int]] = []  # those that must be cancelled now: (cell, start time)
+    is_silent: bool = False
+    """A task keeps Python's interpreter lock, so no other task of its process can go on."""
+    is_stalled: bool = False
+    """A coroutine blocks the event loop, so no other one can go on, and nothing is reported."""
+    is_blocked: bool = False
+    """Other tasks have waited for one for too long, in a process that runs one at a time."""
+
+
+class Slot:
+    def __init__(self, kind: str, journal: Journal) -> None:
+        self.kind = kind
+        self.is_single = kind not in ("io", COMPUTING, APART)  # whether its process has no threads for tasks
+        self.is_shared = kind in ("io", COMPUTING)  # whether several tasks run in its process at once
+        self.room_min = 1 if kind in (COMPUTING, APART) else ROOM_MIN
+        self.was_held_up = False  # whether a task has kept the others in its process from going on
+        self.is_spare = False  # its process was told to end, because it is not needed
+        self.journal = journal
+        self.process: WorkerProcess | None = None
+        self.greeted = False  # whether its process has said hello
+        self.ready = False  # whether its process takes work
+        self.failures = 0  # starts in a row after which no task could run
+        self.has_run = False  # whether a task has run in its process
+        self.refused = 0  # reports in a row that say only that tasks have not started
+        self.timer: asyncio.TimerHandle | None = None
+        """Kills a process that does not say hello in time, or starts the next one after a pause."""
+        self.memory: MemoryBound | None = None  # of its process; None: it has none, or has not said hello
+        self.ailing = ""  # why its process must be replaced; "": it need not be
+        self.retiring = False
+        self.quiet_looks = 0  # looks in a row that found only tasks that have exceeded their time-to-run
+        self.room = 0  # how many synchronous tasks may run at once in its process
+        self.tasks = 0  # handed over and not reported
+        self.coroutines = 0  # how many of these run on the event loop
+        self.handed: dict[int, Handed] = {}  # by Work number: those with unreported tasks
+
+    def look(self, now_ns: int) -> Look:
+        """Finds the running tasks, and marks those that have exceeded their time-to-run."""
+        found = Look()
+        entries = {handed.record.entry: handed for handed in self.handed.values()}
+        cells = self.journal.cells[:2] if self.is_single else self.journal.cells
+        words = cells.tolist()
+        is_running, on_loop = False, 0
+        for at in [2 * cell for cell, started_ns in enumerate(words[::2]) if started_ns]:
+            started_ns = words[at]
+            handed = entries.get(words[at + 1] >> 32)
+            # Read the start time again, because the worker may have begun the next task between the two reads.
+            if handed is None or cells[at] != started_ns:
+                continue
+            is_running = True
+            position = words[at + 1] & 0xFFFFFFFF
+            if position >= len(handed.told):  # written by a program that is not ours
+                position = SOME_POSITION
+            is_stopped = bool(handed.stopped) and handed.is_stopped(position)
+            in_time = not handed.work.ttr_ms or now_ns - started_ns <= handed.work.ttr_ms * 1_000_000
+            if in_time and not is_stopped:
+                found.in_time += 1
+                on_loop += handed.is_on_loop
+                if handed.work.ttr_ms:
+                    left_s = handed.work.ttr_ms / 1000 - (now_ns - started_ns) / 1e9
+                    found.next_s = min(found.next_s, left_s)
+                continue
+            self.ailing = f"{handed.work.handler} outran its time-to-run of {handed.work.ttr_ms} ms"
+            if is_stopped:
+                self.ailing = f"a task of {handed.work.handler} was stopped"
+            if handed.info.is_async:
+                found.cancelled += 1
+            if not self.is_single and position not in handed.timed_out:
+                found.to_cancel.append((at // 2, started_ns))
+            handed.timed_out.update(range(len(handed.told)) if position == SOME_POSITION else (position,))
+        found.is_blocked = self.is_single and self.tasks > 1 and 0 < words[0] < now_ns - SLOW_NS
+        found.is_silent = is_running and not self.is_single and self._is_silent(now_ns)
+        beat_ns, _, turn_ns = self.journal.pulse
+        found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - turn_ns > SILENT_NS
+        found.in_vain = found.in_time if found.is_silent else on_loop if found.is_stalled else 0
+        self.was_held_up |= found.is_silent or found.is_stalled
+        return found
+
+    def _is_silent(self, now_ns: int) -> bool:
+        beat_ns, computed_ns, _ = self.journal.pulse
+        if not beat_ns or now_ns - beat_ns < SILENT_NS or self.process is None:
+            return False  # 0: a program that is not ours, which has no pulse
+        try:
+            clock = ~self.process.pid << 3 | 2  # clock_getcpuclockid(3) of Linux, for another process
+            return time.clock_gettime_ns(clock) - computed_ns > SILENT_COMPUTED_NS
+        except OSError:
+            return False  # the process has ended
+
+    def last_words(self, pid: int, why: str, is_by_node: bool = False) -> Iterator[tuple[Handed, Report]]:
+        """Makes reports for the tasks that a dead process did not report, from its marks in the journal.
+
+        ``is_by_node``: it was killed because the node stops, or has lost its lease."""
+        now_ms = time.time_ns() // 1_000_000
+        for handed in list(self.handed.values()):
+            parts = tuple(self._untold_parts(handed, why, is_by_node))
+            # The marks do not tell when the tasks started, so start and run time are reported as unknown.
+            yield handed, Report(handed.work.number, parts, 0, now_ms, 0, pid)
+
+    def not_started(self, pid: int) -> Iterator[tuple[Handed, Report]]:
+        """Makes reports for the tasks that have not started, in a process that runs one at a time. Yields nothing
+        if one of them may still start.
+
+        Call it only if the lease was taken away at an earlier look. If a task is running now, the process reads the
+        lease before it starts the next one. But between two tasks it may have read it already, and be paused. Then
+        the last mark says how the former task ended; or, if that one is in doubt, the cell is empty."""
+        started_ns, place = self.journal.cells[:2]
+        running = next((each for each in self.handed.values() if each.record.entry == place >> 32), None)
+        if not started_ns or running is None:
+            return
+        if bytes(running.record.states).rstrip(bytes((State.NOT_STARTED,)))[-1:] != bytes((State.STARTED,)):
+            return
+        for handed, report in self.last_words(pid, self.ailing):
+            if parts := tuple(part for part in report.parts if part.ended is Ended.NOT_STARTED):
+                yield handed, msgspec.structs.replace(report, parts=parts)
+
+    def _culprit(self, ended: Ended, is_by_node: bool) -> Culprit:
+        if ended is Ended.TIMED_OUT:
+            return Culprit.ANY_TASK if self.is_shared and self.was_held_up else Culprit.ITSELF
+        if is_by_node:
+            return Culprit.NODE
+        return Culprit.ANY_TASK if self.is_shared else Culprit.ITSELF
+
+    def _untold_parts(self, handed: Handed, why: str, is_by_node: bool) -> Iterator[Part]:
+        states = bytes(handed.record.states)
+        ends = [
+            None if told else _ended(handed, position, states[position])
+            for position, told in enumerate(handed.told)
+        ]
+        at = 0
+        for position in range(1, len(ends) + 1):
+            if position < len(ends) and ends[position] is ends[at]:
+                continue
+            ended = ends[at]
+            if ended is not None:
+                error, culprit = _error(ended, handed, why), self._culprit(ended, is_by_node)
+                # Without a cause, INVALID would say that the handler was never called.
+                cause = cause_of_text(error) if ended is Ended.INVALID else None
+                yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit)
+            at = position
+
+
+def _ended(handed: Handed, position: int, state: int) -> Ended:
+    if handed.work.mode is Mode.CHECK:
+        return Ended.NOT_STARTED if state == State.NOT_STARTED else Ended.UNSURE
+    if state == State.NOT_STARTED:
+        return Ended.NOT_STARTED
+    if state == State.FINISHED:
+        return Ended.DONE
+    if state == State.FAILED:
+        return Ended.RAISED
+    if state == State.REFUSED:
+        return Ended.INVALID
+    return Ended.TIMED_OUT if position in handed.timed_out else Ended.CRASHED
+
+
+def _error(ended: Ended, handed: Handed, why: str) -> str:
+    if ended is Ended.DONE:
+        return f"the result was lost with its worker: {why}"
+    if ended in (Ended.RAISED, Ended.INVALID):
+        return f"the error was lost with its worker: {why}"
+    if ended is Ended.TIMED_OUT and handed.stopped:
+        return "stopped while it ran"
+    if ended is Ended.TIMED_OUT:
+        return f"killed at its time-to-run of {handed.work.ttr_ms} ms"
+    return why
+
+
+def describe_end(status: int, killed_why: str) -> str:
+    """Returns for people why a process has ended."""
+    if killed_why:
+        return f"the worker was killed: {killed_why}"
+    if status < 0:
+        try:
+            name = signal.Signals(-status).name
+        except ValueError:
+            name = f"signal {-status}"
+        return f"the worker died of {name}"
+    return f"the worker exited with status {status}"

@@ -1,0 +1,535 @@
+"""Keeps a worker process in every slot: starts, watches, kills and replaces them. It knows nothing of queues.
+
+When a process has died, its slot's journal says what became of the tasks that it did not report. If a
+process cannot start, it is tried again after longer and longer pauses, so that a broken application does
+not keep the machine busy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import shutil
+import signal
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+from attrs import define, field
+
+from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.node.pools.events import (
+    PoolEvent,
+    PoolSettings,
+    Printed,
+    WorkerEnded,
+    WorkerFailed,
+    WorkerStarted,
+    WorkerStartError,
+)
+from oncekeeper.node.pools.evidence import forget_unused, write_manifest
+from oncekeeper.node.pools.kept_doubts import KeptDoubts
+from oncekeeper.node.pools.memory_bound import LOOK_S, MemoryBound, Size
+from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
+from oncekeeper.node.pools.pulled import PULLED
+from oncekeeper.node.pools.slot import Handed, Slot, describe_end
+from oncekeeper.worker.frames import Cancel, Hello, Spec, Stop, Told
+from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
+from oncekeeper.worker.work_journal import Journal, read_boot_id
+
+SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
+SCANS_PER_TTR = 20
+EXIT_S = 10.0  # how long a process may take to end after its last task
+DOUBTS = "doubts.journal"
+ISOLATED = "isolated"
+SMALL_JOURNAL_BYTES = 512 * 1024
+IDLE_S = 30.0  # how often to end a worker that was started on demand and has nothing to do
+WARM = {ISOLATED: 1, COMPUTING: 1, APART: 0}  # how many of those stay
+
+
+@define(eq=False, slots=False)
+class Crew:
+    """``on_reports`` gets the reports of live workers; ``on_dead`` gets those that are made
+    from a dead worker's marks."""
+
+    _spec: Spec
+    _settings: PoolSettings
+    _work_dir: Path
+    _incarnation: int
+    _on_hello: Callable[[dict[str, HandlerInfo], bool], None]
+    """Gets the handlers of each new process, and whether the application was changed with it."""
+    _on_reports: Callable[[Slot, Told], None]
+    _on_dead: Callable[[Slot, list[tuple[Handed, Report]]], None]
+    _on_event: Callable[[PoolEvent], None]
+
+    slots: dict[str, list[Slot]] = field(init=False)
+    restarts = 0
+    doubts: KeptDoubts = field(factory=KeptDoubts, init=False)
+    _is_started = False
+    _scan: asyncio.TimerHandle | None = field(default=None, init=False)
+    _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
+    _stopping = False
+    _hello_came = False
+    _handlers: frozenset[str] = field(default=frozenset(), init=False)
+    """The names of the handlers that the first process with the present code has reported."""
+    _changing: tuple[Slot, Spec, asyncio.Future[None]] | None = field(default=None, init=False)
+    """The first process with changed code, before it has said hello."""
+    _shrinking: asyncio.TimerHandle | None = field(default=None, init=False)
+    _lease_ns = 0
+
+    def __attrs_post_init__(self) -> None:
+        self.slots = {"io": [], "cpu": [], ISOLATED: [], COMPUTING: [], APART: [], PULLED: []}
+        self._directory = self._work_dir / str(self._incarnation)
+        self._app_dir = self._spec.app_dir
+        self._spec = self._with_code(self._spec.code_dir)
+        # How many processes there should be. CPU workers are started only if the application has a CPU handler.
+        self._wanted = {"io": self._settings.io_workers, "cpu": 0, ISOLATED: 0, COMPUTING: 0, APART: 0}
+        self._on_demand = {  # at most
+            ISOLATED: self._settings.isolated_workers,
+            COMPUTING: self._settings.cpu_workers,
+            APART: self._settings.isolated_workers,
+        }
+
+    @property
+    def all(self) -> list[Slot]:
+        return [slot for slots in self.slots.values() for slot in slots]
+
+    # --- life --------------------------------------------------------------------------------------------------
+
+    async def start(self, lease_ns: int) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._hello: asyncio.Future[None] = self._loop.create_future()
+        self._make_journals()
+        self._is_started = True
+        self.set_lease(lease_ns)
+        self._fill("io")
+        await self._hello
+
+    def _make_journals(self) -> None:
+        """Makes all journals, and then the manifest that names them. Only then may work be handed over."""
+        if self._directory.exists():
+            # Incarnations are unique in the ledger, so an earlier start
+            # with this number did not get as far as to work.
+            shutil.rmtree(self._directory)
+        forget_unused(self._work_dir)
+        self._directory.mkdir(parents=True)
+        self.doubts.journal = self._journal(DOUBTS, self._settings.journal_bytes)
+        for kind, name in self._slot_names():
+            # Isolated workers get few tasks at a time, so a small journal is enough. So do other programs, and
+            # processes for handlers that compute.
+            is_small = kind not in ("io", "cpu")
+            size = SMALL_JOURNAL_BYTES if is_small else self._settings.journal_bytes
+            self.slots[kind].append(Slot(kind, self._journal(name, size)))
+        self._name_journals()
+
+    def _name_journals(self) -> None:
+        names = (DOUBTS, *(slot.journal.path.name for slot in self.all))
+        write_manifest(self._directory, self._incarnation, read_boot_id(), names)
+
+    def _slot_names(self) -> Iterator[tuple[str, str]]:
+        """Yields the kind and the journal of each slot."""
+        # Where several tasks share a process there are twice as many slots as processes, because a retiring process
+        # finishes its tasks beside its successor.
+        settings = self._settings
+        counts = {
+            "io": 2 * settings.io_workers,
+            "cpu": settings.cpu_workers,
+            ISOLATED: settings.isolated_workers,
+            COMPUTING: 2 * settings.cpu_workers,
+            APART: settings.isolated_workers,
+            PULLED: 1,  # this one never has a process
+        }
+        for kind, count in counts.items():
+            for index in range(count):
+                yield kind, f"{kind}{index}.journal"
+
+    def _journal(self, name: str, size: int) -> Journal:
+        return Journal(self._directory / name, self._incarnation, read_boot_id(), size)
+
+    async def change(self, code_dir: str) -> None:
+        """Lets new processes run the code in this directory, and the others finish their tasks and end.
+
+        Raises WorkerStartError, and changes nothing, if no process can start with this code."""
+        assert self._changing is None, "one change at a time"
+        if self._stopping:
+            raise WorkerStartError("the node stops")
+        spec = self._with_code(code_dir)
+        if not self._is_started:
+            self._spec = spec
+            return
+        try:
+            slot = self._free_slot()
+        except OSError as error:
+            raise WorkerStartError(f"there is no room for another work journal: {error}") from error
+        done = self._loop.create_future()
+        self._changing = slot, spec, done
+        self._spawn(slot, spec)
+        await done
+
+    def _with_code(self, code_dir: str) -> Spec:
+        """Follows links in the application's directory now. If a link is moved later, processes that replace others
+        still run the same release as the rest."""
+        app_dir = self._app_dir and os.path.realpath(self._app_dir)
+        return msgspec.structs.replace(self._spec, app_dir=app_dir, code_dir=code_dir)
+
+    def _free_slot(self) -> Slot:
+        """Returns an I/O slot without a process. Makes one if the processes of former code have all."""
+        slots = self.slots["io"]
+        for slot in slots:
+            if slot.process is None and slot.timer is None:
+                return slot
+        slots.append(Slot("io", self._journal(f"io{len(slots)}.journal", self._settings.journal_bytes)))
+        self._name_journals()  # before it gets work
+        return slots[-1]
+
+    def _end_former(self, first: Slot) -> None:
+        """Lets all processes but the first one with changed code finish their tasks and end."""
+        for slot in self.all:
+            if slot.process is None or slot is first:
+                continue
+            if slot.greeted:
+                self._dismiss(slot, slot.process)
+            else:
+                slot.is_spare = True
+                slot.process.kill("the application was changed while it started")
+        # The changed application may have other kinds of handlers. Processes for them are started as at the start.
+        self._wanted |= {"cpu": 0, ISOLATED: 0, COMPUTING: 0, APART: 0}
+        self._fill("io")
+
+    async def stop(self, grace_s: float) -> None:
+        """Lets workers finish their tasks, and kills them after ``grace_s``.
+        Returns when all processes have ended."""
+        if not self._is_started:
+            return
+        self._stopping = True
+        for slot in self.all:
+            if slot.timer is not None:
+                slot.timer.cancel()
+            if slot.process is not None and slot.greeted:
+                slot.process.send(Stop())
+            elif slot.process is not None:
+                slot.process.kill("the node stopped")
+        deadline = self._loop.time() + grace_s
+        busy_at = dict.fromkeys(self.all, self._loop.time())
+        while alive := [(slot, slot.process) for slot in self.all if slot.process is not None]:
+            now = self._loop.time()
+            for slot, process in alive:
+                if slot.handed:
+                    busy_at[slot] = now
+                # ``grace_s`` is for tasks, which end at their time-to-run, and not for a process that hangs idle.
+                if now >= min(deadline, busy_at[slot] + EXIT_S):
+                    process.kill("the node stopped")
+            await asyncio.sleep(0.01)
+        for timer in (self._scan, self._weighing, self._shrinking):
+            if timer is not None:
+                timer.cancel()
+
+    def kill(self, why: str, killed_for: str = "") -> None:
+        """Sends SIGKILL to all workers that have ever got a task. Their tasks are reported later, when the loop
+        learns of their ends.
+
+        The others stay. To start a worker takes much processor time, which can cost a busy node its next lease.
+        If it then killed the workers that start, it would never work again."""
+        for slot in self.all:
+            if slot.process is not None and not slot.journal.is_unused:
+                slot.process.kill(why, killed_for)
+
+    def set_lease(self, until_ns: int) -> None:
+        for slot in self.all:
+            slot.journal.set_lease(until_ns, may_start=not slot.retiring)
+        self._lease_ns = until_ns
+
+    # --- processes ---------------------------------------------------------------------------------------------
+
+    def add(self, kind: str) -> None:
+        """Starts one more process, if processes of this kind are started on demand, none is starting or waits
+        for its next try, and there are not enough already."""
+        is_starting = any(slot.timer is not None for slot in self.slots[kind])
+        if self._stopping or is_starting or self._wanted[kind] >= self._on_demand.get(kind, 0):
+            return
+        self._wanted[kind] += 1
+        self._fill(kind)
+        if self._shrinking is None:
+            self._shrinking = self._loop.call_later(IDLE_S, self._shrink)
+
+    def _shrink(self) -> None:
+        """Ends one process of each kind that has nothing to do."""
+        self._shrinking = None
+        if self._stopping or all(self._wanted[kind] <= count for kind, count in WARM.items()):
+            return
+        for kind, count in WARM.items():
+            idle = [slot for slot in self.slots[kind] if slot.ready and not slot.handed]
+            if len(idle) > count and idle[0].process is not None:
+                self._wanted[kind] -= 1
+                self._dismiss(idle[0], idle[0].process)
+        self._shrinking = self._loop.call_later(IDLE_S, self._shrink)
+
+    def _dismiss(self, slot: Slot, process: WorkerProcess) -> None:
+        """Lets a process finish its tasks and end."""
+        slot.ready = False
+        slot.is_spare = True
+        process.send(Stop())
+        self._loop.call_later(EXIT_S, self._end_idle, slot, process)
+
+    def _end_idle(self, slot: Slot, process: WorkerProcess, was_idle: bool = False) -> None:
+        """Kills a process that does not end although it has nothing to do."""
+        if was_idle:
+            process.kill("it did not exit when it was told to stop")
+        elif slot.process is process:
+            self._loop.call_later(EXIT_S, self._end_idle, slot, process, not slot.handed)
+
+    def _fill(self, kind: str) -> None:
+        """Starts processes until there are as many as wanted, without those that are retiring."""
+        slots = self.slots[kind]
+        missing = self._wanted[kind] - sum(
+            slot.timer is not None or (slot.process is not None and not slot.retiring and not slot.is_spare)
+            for slot in slots
+        )
+        free = [slot for slot in slots if slot.process is None and slot.timer is None]
+        for slot in free[: max(0, missing)]:
+            self._spawn(slot)
+
+    def _spawn(self, slot: Slot, changed: Spec | None = None) -> None:
+        slot.timer = None
+        slot.ailing = ""
+        slot.is_spare = False
+        slot.retiring = False
+        slot.quiet_looks = 0
+        slot.was_held_up = False
+        slot.room = min(slot.room_min, self._settings.io_threads)
+        slot.greeted = False
+        slot.memory = None
+        slot.has_run = False
+        slot.refused = 0
+        slot.journal.reset()
+        slot.journal.set_lease(self._lease_ns)
+        process = WorkerProcess(
+            lambda hello: self._take_hello(slot, process, hello),
+            lambda message: self._on_reports(slot, message),
+            lambda line: self._on_event(Printed(process.pid, slot.kind, line)),
+            lambda status: self._take_end(slot, process, status),
+        )
+        kind = slot.kind if slot.is_single else "io"
+        spec = msgspec.structs.replace(
+            changed or self._spec,
+            kind=kind,
+            journal=str(slot.journal.path),
+            room=slot.room_min,
+            has_cpu_workers=self._settings.cpu_workers > 0,
+            has_outbox=slot.kind not in (COMPUTING, APART),
+        )
+        try:
+            process.spawn(spec)
+        except OSError as error:
+            # The machine lacks processes, descriptors or memory. Try again later,
+            # as after a process that died at its start.
+            self._take_failure(slot, f"the process cannot be started: {error}")
+            return
+        slot.process = process
+        limit_ms = self._settings.worker_start_ms_max
+        why = f"importing the application and worker_start took more than worker_start_ms_max={limit_ms}"
+        slot.timer = self._loop.call_later(limit_ms / 1000, process.kill, why)
+
+    def _take_hello(self, slot: Slot, process: WorkerProcess, hello: Hello) -> None:
+        if hello.error:
+            process.killed_why = hello.error
+            return  # the process ends by itself, and _take_end() handles that as a failed start
+        if slot.greeted:
+            process.kill("it said hello twice")
+            return
+        names = frozenset(info.name for info in hello.handlers)
+        is_changed = self._changing is not None and slot is self._changing[0]
+        if self._changing is not None and is_changed:
+            _, self._spec, done = self._changing
+            self._changing, self._handlers = None, names
+            self._end_former(slot)
+            if not done.done():  # the node may have given up waiting
+                done.set_result(None)
+        self._handlers = self._handlers or names
+        if slot.kind == COMPUTING and (lacks := self._handlers - names):
+            # Its tasks would become dead letters. The I/O processes can run them.
+            process.kill(f"the application's files have changed, and lack {min(lacks)}: restart the node")
+            return
+        if slot.timer is not None:
+            slot.timer.cancel()
+            slot.timer = None
+        slot.ready = not self._stopping
+        slot.greeted = True
+        if self._settings.memory_bytes_max:
+            slot.memory = MemoryBound(self._settings.memory_bytes_max, rss_bytes(process.pid))
+        self._on_event(WorkerStarted(process.pid, slot.kind))
+        if any(info.kind == "cpu" for info in hello.handlers) and not self._stopping:
+            self._wanted["cpu"] = self._settings.cpu_workers
+            self._fill("cpu")
+        if any(info.kind == ISOLATED for info in hello.handlers) and not self._wanted[ISOLATED]:
+            self.add(ISOLATED)
+        self._on_hello({info.name: info for info in hello.handlers}, is_changed)
+        if not self._hello.done():
+            self._hello.set_result(None)
+            self._hello_came = True
+
+    def _take_end(self, slot: Slot, process: WorkerProcess, status: int) -> None:
+        slot.process = None
+        slot.ready = False
+        if slot.timer is not None:
+            slot.timer.cancel()
+            slot.timer = None
+        why = describe_end(status, process.killed_why)
+        if not slot.greeted and not slot.is_spare:
+            self._take_failure(slot, process.killed_why or why)
+            return
+        is_by_node = self._is_by_node(process, status)
+        words = list(slot.last_words(process.pid, why, is_by_node))
+        in_doubt = sum(
+            part.count
+            for _, report in words
+            for part in report.parts
+            if part.ended in (Ended.CRASHED, Ended.TIMED_OUT)
+        )
+        if not slot.is_spare or in_doubt:
+            killed_for = process.killed_for or ("crashed" if status and not process.killed_why else "")
+            self._on_event(WorkerEnded(process.pid, slot.kind, why, in_doubt, killed_for))
+        self._on_dead(slot, words)
+        if self._stopping:
+            return
+        self.restarts += not slot.is_spare
+        is_needed = not (slot.is_spare or slot.retiring)
+        if (words or slot.refused) and not slot.has_run and is_needed and not is_by_node:
+            # The next process gets the same tasks, and may end like this one.
+            self._try_again(slot, f"no task could start in it: {why}")
+        if is_by_node and is_needed and self._wanted[slot.kind] > WARM.get(slot.kind, math.inf):
+            self._wanted[slot.kind] -= 1  # they were killed together; ``add`` starts one at a time
+        self._fill(slot.kind)
+
+    def _is_by_node(self, process: WorkerProcess, status: int) -> bool:
+        """Whether the process has ended because the node stops, or has lost its lease."""
+        if status != -signal.SIGKILL:
+            return False  # it may have crashed just before the node wanted to kill it
+        if process.killed_for == "fenced" or (self._stopping and process.killed_why):
+            return True
+        return 0 < self._lease_ns <= time.clock_gettime_ns(BOOT_CLOCK)  # the reaper has killed it
+
+    def _take_failure(self, slot: Slot, error: str) -> None:
+        if self._changing is not None and slot is self._changing[0]:
+            (_, _, done), self._changing = self._changing, None
+            if not done.done():
+                done.set_exception(WorkerStartError(error))
+            self._fill(slot.kind)  # a process of the former code may have ended meanwhile
+            return
+        if not self._hello.done():
+            self._hello.set_exception(WorkerStartError(error))
+        if not self._stopping and self._hello_came:
+            self._try_again(slot, error)
+
+    def _try_again(self, slot: Slot, error: str) -> None:
+        """Starts a process after a pause, which is longer after each failure."""
+        settings = self._settings
+        delay_s = min(settings.restart_delay_s_max, settings.restart_delay_s * 2**slot.failures)
+        slot.failures = min(slot.failures + 1, 30)
+        slot.timer = self._loop.call_later(delay_s, self._spawn, slot)
+        self._on_event(WorkerFailed(slot.kind, error, delay_s))
+
+    # --- the scan ----------------------------------------------------------------------------------------------
+
+    def watch(self) -> None:
+        """Call it when work was handed over. From then on the processes are looked at until all work has ended."""
+        if self._scan is None:
+            self._scan = self._loop.call_later(SCAN_S_MIN, self._look)
+        if self._weighing is None and self._settings.memory_bytes_max:
+            self._weighing = self._loop.call_later(LOOK_S, self._weigh)
+
+    def look_soon(self) -> None:
+        """Looks in the next turn of the event loop, because a task must be stopped."""
+        self._look_in(0)
+
+    def _look_in(self, wait_s: float) -> None:
+        if self._scan is not None:
+            self._scan.cancel()
+        self._scan = self._loop.call_later(wait_s, self._look)
+
+    def _weigh(self) -> None:
+        """Looks for processes that use too much memory. Also at idle ones: quick tasks may have left it there."""
+        self._weighing = None
+        for slot in self.all:
+            if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
+                continue
+            rss = rss_bytes(slot.process.pid)
+            declared = max((each.info.memory_bytes for each in slot.handed.values()), default=0)
+            size = slot.memory.judge(rss, declared if slot.is_single else 0, self._loop.time())
+            bound = f"memory_bytes_max={self._settings.memory_bytes_max}"
+            if size is Size.KILL:
+                slot.process.kill(f"{rss} bytes resident exceed {bound}", "memory")
+            elif size is not Size.FITS and not slot.retiring:
+                slot.ailing = slot.ailing or f"{rss} bytes resident come near {bound}"
+                self._retire(slot, may_wait=size is Size.NEAR and bool(slot.handed))
+                if self._scan is None:
+                    self._look_in(SCAN_S_MIN)
+        if any(slot.handed for slot in self.all):
+            self._weighing = self._loop.call_later(LOOK_S, self._weigh)
+
+    def _look(self) -> None:
+        """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""
+        self._scan = None
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        wait_s = SCAN_S_MAX
+        for slot in self.all:
+            if slot.process is None or not (slot.handed or slot.retiring):
+                continue
+            wait_s = min(wait_s, self._look_at(slot, slot.process, now_ns))
+            if slot.retiring:
+                wait_s = SCAN_S_MIN
+            for handed in slot.handed.values():
+                if handed.stopped:
+                    wait_s = SCAN_S_MIN
+                elif handed.work.ttr_ms:
+                    wait_s = min(wait_s, handed.work.ttr_ms / 1000 / SCANS_PER_TTR)
+        if any(slot.handed or slot.retiring for slot in self.all):
+            self._scan = self._loop.call_later(max(SCAN_S_MIN, wait_s), self._look)
+
+    def _look_at(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
+        """Returns after how many seconds the next running task exceeds its time-to-run."""
+        found = slot.look(now_ns)
+        for cell, started_ns in found.to_cancel:
+            process.send(Cancel(cell, started_ns))
+        # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
+        # runs under sudo, or hangs in the kernel).
+        slot.ailing = slot.ailing or process.killed_why
+        if found.is_silent and slot.tasks > 1:
+            slot.ailing = slot.ailing or "one of its tasks holds Python's interpreter lock"
+        if found.is_stalled and slot.tasks > 1:
+            slot.ailing = slot.ailing or "one of its async tasks blocks the event loop"
+        if found.is_blocked:
+            slot.ailing = slot.ailing or "other tasks wait behind a slow one"
+        hung = sum(handed.hung() for handed in slot.handed.values())
+        is_busy = found.in_time > (found.in_vain if hung else 0)
+        if slot.retiring:
+            # Its lease was taken away at an earlier look, so no task can have started since.
+            if slot.is_single and slot.tasks > 1:
+                self._on_dead(slot, list(slot.not_started(process.pid)))
+            slot.quiet_looks = 0 if is_busy else slot.quiet_looks + 1
+            nothing_else = hung == slot.tasks and not found.cancelled
+            if hung and found.is_silent:
+                process.kill(f"{slot.ailing}, and lets no other task of its process run", "ttr")
+            # Give ended tasks some time to be reported, because their results would be lost, and give cancelled
+            # coroutines some time to clean up.
+            if slot.quiet_looks and (
+                nothing_else or (hung and slot.is_single) or slot.quiet_looks * SCAN_S_MIN > LAST_WORDS_S
+            ):
+                process.kill(slot.ailing, "ttr" if hung else "")
+        elif slot.ailing:
+            self._retire(slot, may_wait=is_busy)
+        return found.next_s
+
+    def _retire(self, slot: Slot, *, may_wait: bool) -> None:
+        """Lets no more tasks start in a process, and starts another one in its place."""
+        has_room = slot.is_single or any(other.process is None for other in self.slots[slot.kind])
+        if may_wait and not has_room and not slot.is_spare:
+            return  # all spare slots have retiring processes, so this one keeps working until one of them has ended
+        slot.retiring = True
+        slot.ready = False
+        # The worker returns the tasks that wait there as not started.
+        slot.journal.set_lease(self._lease_ns, may_start=False)
+        if not self._stopping:
+            self._fill(slot.kind)

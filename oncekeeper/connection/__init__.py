@@ -1,0 +1,1 @@
+"""How a program finds the nodes of a cluster, and asks them over HTTP."""

@@ -1,0 +1,228 @@
+"""Finds a cluster: by its data directory on this machine, or by the addresses of its nodes."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+import msgspec
+
+from oncekeeper.connection.pem_files import authorities_in, pem_of
+from oncekeeper.errors import NoCluster
+from oncekeeper.log.plugins import LogAddress
+from oncekeeper.text.text_files import BadText, read_json, read_text
+
+if TYPE_CHECKING:
+    import ssl
+
+CLUSTER_FORMAT = 1
+CLUSTER_VARIABLE = "ONCEKEEPER_CLUSTER"
+TOKEN_VARIABLE = "ONCEKEEPER_TOKEN"
+CA_VARIABLE = "ONCEKEEPER_CA"
+CA_INLINE = "base64:"
+"""Begins a value of ONCEKEEPER_CA that has the certificates themselves (DER) and no path. So a program on another
+machine needs no file of the cluster."""
+DIRECTORY_DEFAULT = "oncekeeper-data"
+SECRET_BYTES = 32
+
+
+class NodeAddress(msgspec.Struct, frozen=True):
+    """One node in ``cluster.json``."""
+
+    raft: str
+    http: str
+    wake: int = 0
+
+
+class ClusterFile(msgspec.Struct, frozen=True, kw_only=True):
+    """``cluster.json``, with the fields that clients need. The others are ignored."""
+
+    format: int
+    cluster_id: str
+    log: str = "embedded"
+    partitions: int = 12
+    kafka_acks: str = "all"
+    kafka_properties: str = ""  # relative to the file's directory
+    encryption_keys: str = ""  # a path in it is relative to the file's directory
+    http_tls: bool = False
+    certs_dir: str = "certs"  # relative to the file's directory
+    nodes: dict[str, NodeAddress]
+
+
+class Cluster(msgspec.Struct, frozen=True, kw_only=True):
+    """How a client reaches its cluster."""
+
+    directory: Path | None  # None: the cluster was given by addresses
+    urls: tuple[str, ...]  # http://host:port, without a slash at the end
+    token: str
+    ca: str = ""
+    """The file with the authorities whose certificates are accepted, or the authorities themselves (CA_INLINE);
+    empty: the authorities that this machine trusts."""
+    cluster_id: str = ""
+    log: LogAddress | None = None
+    """None: the cluster was given by addresses, so the client sends its tasks to a node."""
+    wake_ports: tuple[int, ...] = ()
+
+    @property
+    def addresses(self) -> list[str]:
+        """HOST:PORT of each node."""
+        return [url.partition("://")[2] for url in self.urls]
+
+    def __str__(self) -> str:
+        return str(self.directory) if self.directory else ",".join(self.urls)
+
+
+def http_token(secret: bytes) -> str:
+    """Returns the bearer token of the HTTP API. The secret cannot be computed from it."""
+    return hashlib.blake2b(secret, digest_size=32, person=b"oncekeeper-http").hexdigest()
+
+
+ROLES = {
+    "metrics": ("metrics",),
+    "submit": ("submit",),
+    "pull": ("pull",),
+    "view": ("view", "metrics"),
+    "operate": ("operate", "submit", "view", "metrics"),
+    "deploy": ("deploy",),
+}
+"""What the token of each role may do. The cluster's own token may do everything."""
+
+
+def role_token(token: str, role: str) -> str:
+    """Returns the token of a role. The cluster's own token, from which it is made, cannot be computed from it."""
+    return hashlib.blake2b(role.encode(), key=token.encode()[:64], digest_size=32).hexdigest()
+
+
+def find_cluster(
+    given: str | os.PathLike[str] | None = None, environ: Mapping[str, str] | None = None
+) -> Cluster:
+    """Returns the cluster that ``given`` names, or else ONCEKEEPER_CLUSTER, or else ./oncekeeper-data.
+
+    Raises NoCluster, with the reason, if there is none."""
+    environ = os.environ if environ is None else environ
+    name = (
+        os.fspath(given) if given is not None else _variable(environ, CLUSTER_VARIABLE) or DIRECTORY_DEFAULT
+    )
+    if name.startswith(("http://", "https://")):
+        return _by_addresses(name, _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE))
+    return _by_directory(Path(name).expanduser().absolute())
+
+
+def _variable(environ: Mapping[str, str], name: str) -> str:
+    """A value that came from a file or from a secret of Kubernetes often ends with a line end."""
+    return environ.get(name, "").strip()
+
+
+def tls_context(ca: str) -> ssl.SSLContext:
+    """Returns a TLS context that accepts a server only if the cluster's authority signed its certificate, for its
+    host name.
+
+    Raises NoCluster, which names the file, if ``ca`` cannot be used.
+    """
+    import ssl  # not at the top: a client on the cluster's own machine often needs none
+
+    try:
+        if not ca:
+            return ssl.create_default_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        if ca.startswith(CA_INLINE):
+            # The program `base64` breaks its lines, and people give it the file, which is in PEM.
+            given = base64.b64decode("".join(ca.removeprefix(CA_INLINE).split()), validate=True)
+            is_pem = b"-----BEGIN " in given
+            context.load_verify_locations(cadata=pem_of(given, "CERTIFICATE").decode() if is_pem else given)
+        else:
+            context.load_verify_locations(**authorities_in(ca))
+    except (ValueError, ssl.SSLError) as error:
+        if not ca.startswith(CA_INLINE):
+            reason = str(error) if isinstance(error, BadText) else "a certificate in it is damaged"
+            raise NoCluster(_no_authority(ca, reason)) from None
+        raise NoCluster(f"{CA_VARIABLE}: what follows {CA_INLINE} is no certificate: {error}") from None
+    except OSError as error:
+        raise NoCluster(_no_authority(ca, error.strerror or str(error))) from None
+    return context
+
+
+def _no_authority(ca: str, reason: str) -> str:
+    return f"{ca}: {reason}; it must be the cluster's ca.pem ({CA_VARIABLE}, or in its directory)"
+
+
+def inline_ca(file: str | os.PathLike[str]) -> str:
+    """Returns the certificates in a PEM file as a value for ONCEKEEPER_CA. Raises NoCluster."""
+    context = tls_context(os.fspath(file))
+    return CA_INLINE + base64.b64encode(b"".join(context.get_ca_certs(binary_form=True))).decode()
+
+
+def _by_addresses(text: str, token: str, ca: str) -> Cluster:
+    urls = []
+    for part in text.split(","):
+        url = part.strip().rstrip("/").removesuffix("/v1")  # the routes begin with it
+        try:
+            parts = urlsplit(url)
+            good = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port is not None
+            good = good and url == f"{parts.scheme}://{parts.netloc}" and "@" not in url
+        except ValueError:
+            good = False
+        if not good:
+            text, part = (re.sub(r"//[^/,]*@", "//…@", each) for each in (text, part))  # hides a password
+            raise NoCluster(f"cluster={text!r}: {part!r} must be http://HOST:PORT or https://HOST:PORT")
+        urls.append(url)
+    if len({url.partition("://")[0] for url in urls}) > 1:
+        raise NoCluster(f"cluster={text!r}: addresses must be all http:// or all https://")
+    if not token:
+        raise NoCluster(f"cluster={text!r}: the token of the cluster must stand in {TOKEN_VARIABLE}")
+    if not (token.isascii() and token.isprintable()):  # do not show it: it is a secret
+        raise NoCluster(f"{TOKEN_VARIABLE} has a line break or another character that no token has")
+    return Cluster(directory=None, urls=tuple(urls), token=token, ca=ca)
+
+
+def _by_directory(directory: Path) -> Cluster:
+    file, secret_file = directory / "cluster.json", directory / "secret"
+    try:
+        # Check the format first, because a file of a newer format may differ in all other fields.
+        content = read_json(file)
+        standing = content.get("format") if isinstance(content, dict) else None
+        if type(standing) is not int:
+            raise NoCluster(
+                f'{file}: format is no number: it must be written as in "format": {CLUSTER_FORMAT}'
+            )
+        if standing != CLUSTER_FORMAT:
+            raise NoCluster(f"{file}: format is {standing}, this version reads {CLUSTER_FORMAT}")
+        found = msgspec.convert(content, ClusterFile)
+        secret = bytes.fromhex(read_text(secret_file, is_ascii=True).strip())
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise NoCluster(
+            f"{error.filename} does not exist: name a cluster (its directory or addresses) by --cluster or "
+            f"{CLUSTER_VARIABLE}, or make one with `oncekeeper cluster up`"
+        ) from None
+    except OSError as error:
+        raise NoCluster(f"{error.filename}: {error.strerror}") from None
+    except (BadText, msgspec.MsgspecError) as error:
+        raise NoCluster(f"{file}: {error}") from None
+    except ValueError:
+        secret = b""
+    if len(secret) != SECRET_BYTES:
+        raise NoCluster(f"{secret_file}: must hold {SECRET_BYTES} bytes in hexadecimal digits")
+    return Cluster(
+        directory=directory.resolve(),
+        urls=tuple(f"{'https' if found.http_tls else 'http'}://{node.http}" for node in found.nodes.values()),
+        token=http_token(secret),
+        ca=str(directory.resolve() / found.certs_dir / "ca.pem") if found.http_tls else "",
+        cluster_id=found.cluster_id,
+        log=LogAddress(
+            url=found.log,
+            directory=directory.resolve(),
+            cluster_id=found.cluster_id,
+            partitions=found.partitions,
+            acks=found.kafka_acks,
+            settings_file=str(directory.resolve() / found.kafka_properties) if found.kafka_properties else "",
+            encryption_keys=found.encryption_keys,
+        ),
+        wake_ports=tuple(node.wake for node in found.nodes.values() if node.wake),
+    )

@@ -1,0 +1,240 @@
+"""What programs ask nodes about tasks, and how they steer them."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Generator, Iterator, Mapping
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from oncekeeper.context import running_task
+from oncekeeper.dedup.ids import TaskId, id_text, parse_id
+from oncekeeper.errors import (
+    ClusterUnreachable,
+    InvalidTask,
+    ResultLost,
+    ResultTimeout,
+    TaskCancelled,
+    TaskFailed,
+)
+from oncekeeper.handle import Handle
+from oncekeeper.host import fork_safety
+from oncekeeper.message.envelope import time_text
+from oncekeeper.message.times import Delay, check_chosen, time_chosen
+from oncekeeper.submits.owned import owned_here
+
+if TYPE_CHECKING:
+    from concurrent.futures import ThreadPoolExecutor
+
+_WAIT_S = 20.0  # how long a node may wait for the result before it answers
+_UNREACHABLE_S = (
+    10.0  # how long ``result`` tries to reach a cluster that does not answer, as during an election
+)
+_PAUSE_S = 0.1
+_QUIET_S = 10.0  # a handler may wait so long for another task without a warning
+_ASKING_THREADS = 8  # shared by all calls of ``result_async``
+_RESCHEDULE_S = 20.0  # the cluster may first have to wait until the lease of a silent node is over
+_STOP_S = 10.0  # a node waits for the end of the task, and may have to ask another node
+
+_log = logging.getLogger("oncekeeper.client")
+
+
+class TaskQuestions:
+    """``Client`` inherits this, and sends the requests."""
+
+    _timeout_s: float
+    _asking: ThreadPoolExecutor | None
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        json: object = None,
+        params: Mapping[str, Any] | None = None,
+        timeout_s: float | None = None,
+    ) -> dict[str, Any]:
+        raise NotImplementedError
+
+    def handle(self, task_id: TaskId | str) -> Handle[Any]:
+        """Returns the handle of a task that another program submitted, by its ``id`` (a text) or ``task_id``."""
+        return Handle(self, parse_id(task_id) if isinstance(task_id, str) else task_id)
+
+    def task(self, task_id: TaskId) -> dict[str, Any]:
+        """Returns what the cluster knows of a task, at least its ``state``. Raises UnknownTask if there is none."""
+        return self.request("GET", f"/v1/tasks/{_existing(task_id)}")
+
+    def tasks(self, state: str = "", **filters: str) -> Iterator[dict[str, Any]]:
+        """Yields the tasks in this state, such as "dead". Each has an ``id``, ``handler``, ``state`` and ``error``.
+
+        ``filters``: ``queue``, ``handler``, ``error``, ``cause``, ``since`` and ``until`` (ISO 8601), as for the
+        command `oncekeeper task list`. The program needs a token that may see tasks.
+
+        Raises ClusterUnreachable after the last task if a node did not answer, because it may know more of them.
+        """
+        silent: set[str] = set()
+        after: str | None = ""
+        while after is not None:
+            page = self.request("GET", "/v1/tasks", params={"state": state, **filters, "after": after})
+            yield from page["tasks"]
+            silent.update(page["unreachable"])
+            after = page["next"]
+        if silent:
+            names = ", ".join(sorted(silent))
+            raise ClusterUnreachable(f"{names} did not answer, and may know more of these tasks")
+
+    def why(self, task_id: TaskId) -> dict[str, Any]:
+        return self.request("GET", f"/v1/tasks/{_existing(task_id)}/why")
+
+    def cancel(self, task_id: TaskId, running: bool = False) -> str:
+        answer = self.request(
+            "POST",
+            f"/v1/tasks/{_existing(task_id)}/cancel",
+            json={"running": True} if running else None,
+            timeout_s=self._timeout_s + _STOP_S if running else None,
+        )
+        return str(answer.get("state", "cancelled"))
+
+    def wall_ms(self) -> int:
+        """Returns the time in milliseconds of the epoch. Delays are added to it."""
+        return time.time_ns() // 1_000_000
+
+    def reschedule(
+        self, task_id: TaskId, *, delay: Delay | None = None, due: datetime | str | None = None
+    ) -> datetime:
+        """Moves a delayed task to another time, and returns that time.
+
+        Raises Refused if the task has started, is about to start, or was not delayed. Calling this again is safe.
+        """
+        check_chosen(delay, due, None)
+        due_ms = time_chosen(delay, due, self.wall_ms())
+        if not due_ms:
+            raise InvalidTask("due", "give delay or due: when the task shall run")
+        self._reschedule(task_id, due_ms)
+        return datetime.fromtimestamp(due_ms / 1000, UTC)
+
+    def _reschedule(self, task_id: TaskId, due_ms: int) -> None:
+        self.request(
+            "POST",
+            f"/v1/tasks/{_existing(task_id)}/reschedule",
+            json={"due": time_text(due_ms)},
+            timeout_s=self._timeout_s + _RESCHEDULE_S,
+        )
+
+    def retry(self, task_id: TaskId) -> str:
+        return str(self.request("POST", f"/v1/tasks/{_existing(task_id)}/retry").get("state", "waiting"))
+
+    def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
+        """Waits until the task has ended, and returns its result as plain JSON values.
+
+        Raises ResultLost if the task took effect but no node has its result: because evidence settled the task, or
+        because the node that ran it is gone.
+        """
+        steps = self._waiting(task_id, timeout_s, _WAIT_S, _endless_waiter(timeout_s))
+        while not (ended := _step(steps))[0]:
+            time.sleep(_PAUSE_S)
+        return ended[1]
+
+    def _waiting(
+        self, task_id: TaskId, timeout_s: float | None, hold_s: float, handler: str
+    ) -> Generator[None, None, Any]:
+        """Asks nodes for the result until there is one, and returns it. Yields when the caller has to pause.
+
+        ``hold_s``: how long a node may wait for the result before it answers. ``handler``: the one that waits
+        without a timeout, which is worth a warning after a while; "" if there is none.
+        """
+        text = _existing(task_id)
+        now = time.monotonic()
+        deadline = float("inf") if timeout_s is None else now + timeout_s
+        silent_until, state = now + _UNREACHABLE_S, "unknown"
+        quiet_until = now + _QUIET_S
+        recorded_until = min(deadline, now + _UNREACHABLE_S)
+        while True:
+            asked = time.monotonic()
+            wait_s = max(0.0, min(hold_s, deadline - asked))
+            try:
+                answer = self.request(
+                    "GET",
+                    f"/v1/tasks/{text}/result",
+                    params={"wait_ms": int(wait_s * 1000)},
+                    timeout_s=wait_s + self._timeout_s,
+                )
+            except ClusterUnreachable:
+                if time.monotonic() >= min(deadline, silent_until):
+                    raise
+                yield  # the cluster may be electing a leader, or a node is restarting
+                continue
+            silent_until = time.monotonic() + _UNREACHABLE_S
+            state = str(answer["state"])
+            if state == "executed" and (not answer.get("unreachable") or asked >= recorded_until):
+                if answer.get("known", True):
+                    return answer.get("result")
+                note = str(answer.get("note") or "no node remembers it")
+                raise ResultLost(f"task {text} took effect; its result is lost: {note}")
+            if state == "cancelled":
+                how = str(answer.get("error") or "it was cancelled").removeprefix("it ")
+                raise TaskCancelled(f"task {text} {how}")
+            if state == "dead":
+                raise TaskFailed(f"task {text} is dead: {answer.get('error') or 'no reason was recorded'}")
+            if state != "executed" and handler and time.monotonic() >= quiet_until:
+                _log.warning(
+                    "%s waits for task %s, which is %s. If all workers did so, none would be left for that task. "
+                    "Submit what comes next with after=..., or give a timeout",
+                    handler,
+                    text,
+                    state,
+                )
+                handler = ""
+            if state != "executed" and time.monotonic() >= deadline:
+                raise ResultTimeout(f"task {text} is {state} after {timeout_s} seconds")
+            if time.monotonic() - asked < wait_s / 2 or state == "executed" or not hold_s:
+                # Pause, because the node answered at once, or because the node that has the result is restarting.
+                yield
+
+    async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
+        """Like ``result``, without blocking the event loop."""
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        # Requests run in threads of our own. The event loop has only a few, which submits and the program's DNS
+        # look-ups also need; they would queue behind hundreds of waits. Between two requests a wait holds no
+        # thread.
+        steps = self._waiting(task_id, timeout_s, 0.0, _endless_waiter(timeout_s))
+        pause_s = _PAUSE_S / 10
+        loop = asyncio.get_running_loop()
+        while not (ended := await loop.run_in_executor(self._asking_threads(), _step, steps))[0]:
+            await asyncio.sleep(pause_s)
+            pause_s = min(pause_s * 1.5, _PAUSE_S * 5)
+        return ended[1]
+
+    def _asking_threads(self) -> ThreadPoolExecutor:
+        from concurrent.futures import ThreadPoolExecutor
+
+        fork_safety.check()
+        # There is no lock here, because the event loop must not wait. If two pools are made at once, both work.
+        threads = self._asking
+        if threads is None:
+            threads = self._asking = ThreadPoolExecutor(_ASKING_THREADS, "oncekeeper-results")
+        return threads
+
+
+def _existing(task_id: TaskId) -> str:
+    """Returns the id as a text. If the handler that runs here has submitted the task, stores it first."""
+    if (owned := owned_here()) is not None:
+        owned.make_exist(task_id)
+    return id_text(task_id)
+
+
+def _endless_waiter(timeout_s: float | None) -> str:
+    """Returns the handler that is running here, if it is about to wait without a timeout; else ""."""
+    task = running_task() if timeout_s is None else None
+    return "" if task is None else task.handler
+
+
+def _step(steps: Generator[None, None, Any]) -> tuple[bool, Any]:
+    """Runs the generator up to its next yield. Returns whether it has ended, and what it returned."""
+    try:
+        next(steps)
+    except StopIteration as end:
+        return True, end.value
+    return False, None

@@ -1,0 +1,105 @@
+"""Converts a handler's result to JSON, and back to the type that the handler declares.
+
+The task has taken effect by then, so a result is dropped only if another value would arrive in its place. If it
+arrives in another type or with fewer fields, it is kept, and the worker's log says so once.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from oncekeeper.conversion.pydantic_models import decode_model
+from oncekeeper.conversion.tagged import is_loose, tag, untag
+from oncekeeper.conversion.values import (
+    ANY,
+    UNENCODABLE,
+    Change,
+    Harm,
+    are_equal,
+    encode_json,
+    is_exact,
+    is_plain,
+    json_form,
+    keeps_plain,
+    safe_types,
+    worst_change,
+)
+from oncekeeper.errors import UnencodableResult
+
+_log = logging.getLogger("oncekeeper.worker")
+
+
+class Returns:
+    """The return type of one handler. ``is_json``: the results come from another language, as JSON."""
+
+    def __init__(self, name: str, hint: Any, keep_types: bool, is_json: bool) -> None:
+        self._name = name
+        self.hint = hint
+        try:
+            self._kind = msgspec.inspect.type_info(hint)
+        except (TypeError, NameError):
+            self._kind = ANY  # such results arrive as plain JSON values
+        self._is_json = is_json
+        self._is_tagged = keep_types and is_loose(self._kind)
+        self._is_exact = is_exact(self._kind)
+        self._keeps_plain = keeps_plain(self._kind)
+        self._safe = safe_types(self._kind)
+        self._has_warned = False
+
+    def encode(self, value: object) -> bytes:
+        """Raises UnencodableResult if the result has no JSON form, or if another value would arrive."""
+        try:
+            text = encode_json(tag(value) if self._is_tagged else value)
+            if type(value) in self._safe or self._is_json or (type(value) is float and math.isfinite(value)):
+                return text
+            change = self._change(value, text)
+            if change is not None and change.harm is Harm.WRONG:
+                # Where the hint says float, the texts "nan" and "inf" are read as these numbers.
+                text = encode_json(_spelled(json_form(value)))
+                if (spelled := self._change(value, text)) is None or spelled.harm is not Harm.WRONG:
+                    change = spelled
+        except UNENCODABLE as error:
+            rule = str(error).replace("`", "")
+            raise UnencodableResult(f"{self._name}: the result has no JSON form: {rule}") from None
+        if change is not None and change.harm is Harm.WRONG:
+            raise UnencodableResult(f"{self._name}: the result: {change.rule}")
+        if change is not None and not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s: the result: %s", self._name, change.rule)
+        return text
+
+    def _change(self, value: object, text: bytes) -> Change | None:
+        if self._keeps_plain and is_plain([value]):
+            return None
+        plain = msgspec.json.decode(text)
+        try:
+            arrived = self._typed(plain)
+        except Exception:  # noqa: BLE001 - whatever the result's class raises: then it arrives as it is stored
+            return worst_change(value, plain, ANY)
+        if self._is_exact and are_equal(value, arrived):
+            return None
+        return worst_change(value, arrived, self._kind)
+
+    def _typed(self, plain: Any) -> Any:
+        if self._is_tagged:
+            return untag(plain)
+        return msgspec.convert(plain, self.hint, strict=False, dec_hook=decode_model)
+
+    def decode(self, plain: Any) -> Any:
+        """Converts a plain JSON value to the return type. Returns it unchanged if it does not fit."""
+        with suppress(Exception):  # as in ``_change``, which has warned of it in the worker's log
+            return self._typed(plain)
+        return plain
+
+
+def _spelled(plain: Any) -> Any:
+    if isinstance(plain, dict):
+        return {key: _spelled(each) for key, each in plain.items()}
+    if isinstance(plain, (list, tuple)):
+        return list(map(_spelled, plain))
+    return repr(plain) if isinstance(plain, float) and not math.isfinite(plain) else plain

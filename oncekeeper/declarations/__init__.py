@@ -1,0 +1,1 @@
+"""What an application declares besides its handlers: hooks, included modules and limits."""

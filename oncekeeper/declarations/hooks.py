@@ -1,0 +1,111 @@
+"""What an application does around its tasks, and at the start and the end of worker processes."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Generator, Sequence
+from functools import wraps
+from types import TracebackType
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import AlreadyExecuted, InvalidHandler
+from oncekeeper.submits.owned import end_owning
+
+Middleware = Callable[[CurrentTask], Generator[None, None, None]]
+Hook = Callable[[], object]
+
+FailureHook = Callable[[CurrentTask, Exception], object]
+
+_log = logging.getLogger("oncekeeper.worker")
+
+
+def check_middleware(function: Middleware) -> None:
+    if not inspect.isgeneratorfunction(function):
+        raise InvalidHandler(
+            f"middleware {_name(function)} must be a function with one yield, where the task runs"
+        )
+
+
+def failure_middleware(function: FailureHook) -> Middleware:
+    """Returns a middleware that tells ``function`` of errors. Raises InvalidHandler."""
+    if inspect.iscoroutinefunction(function):
+        raise InvalidHandler(f"on_failure: {_name(function)} must not be async: nothing would await it")
+
+    @wraps(function)
+    def around(task: CurrentTask) -> Generator[None, None, None]:
+        try:
+            yield
+        except AlreadyExecuted:
+            raise  # the task is done: an earlier attempt took effect
+        except Exception as error:
+            function(task, error)
+            raise
+
+    return around
+
+
+class Around:
+    """A context manager in which a task runs, with the application's middleware around it.
+
+    The middleware cannot change how the task ended. If an error after its ``yield`` counted, a task whose effect
+    has happened would run again."""
+
+    __slots__ = ("_entered", "_middleware", "_task")
+
+    def __init__(self, middleware: Sequence[Middleware], task: CurrentTask) -> None:
+        self._middleware = middleware
+        self._task = task
+        self._entered: list[tuple[Middleware, Generator[None, None, None]]] = []
+
+    def __enter__(self) -> None:
+        """Raises what a middleware raises before its ``yield``: then the handler has not run."""
+        for each in self._middleware:
+            steps = each(self._task)
+            try:
+                next(steps)
+            except StopIteration:
+                error = InvalidHandler(f"middleware {_name(each)} ended without a yield")
+                self._leave(error)
+                raise error from None
+            except BaseException as error:
+                self._leave(error)
+                raise
+            self._entered.append((each, steps))
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._leave(error)
+
+    def _leave(self, error: BaseException | None) -> None:
+        trace = error.__traceback__ if error is not None else None
+        if error is not None:
+            end_owning(self._task)
+        while self._entered:
+            middleware, steps = self._entered.pop()
+            try:
+                if error is None:
+                    next(steps)
+                else:
+                    steps.throw(error)
+                steps.close()
+                _log.error("middleware %s has a second yield, after which nothing ran", _name(middleware))
+            except StopIteration:
+                continue
+            except Exception as other:  # noqa: BLE001 - the task has ended, so its outcome stands
+                # Python turns a StopIteration that leaves a generator into a RuntimeError.
+                is_passed_on = type(error) is StopIteration and other.__cause__ is error
+                if other is not error and not is_passed_on:
+                    _log.exception("middleware %s failed after the task had ended", _name(middleware))
+            except BaseException as other:
+                # TimeIsUp and the end of a coroutine come from outside, and the worker must see them.
+                if other is not error:
+                    raise
+            finally:
+                if error is not None:
+                    BaseException.with_traceback(error, trace)  # without the frames of the middleware
+
+
+def _name(function: Callable[..., object]) -> str:
+    return str(getattr(function, "__qualname__", function))

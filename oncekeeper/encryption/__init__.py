@@ -1,0 +1,1 @@
+"""Encrypts what is stored of tasks, and reads the keys for that."""

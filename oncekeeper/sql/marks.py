@@ -1,0 +1,521 @@
+"""Inserts marks in the handler's own transaction (``checks.sql``).
+
+We replace the ``commit`` of each driver connection that the engine's pool lends out. So we see every commit, no
+matter how the handler writes: by ORM, Core, COPY or a raw cursor. Before the commit we ask the database whether the
+open transaction wrote anything, because the text of its statements does not tell. If it did, we insert the mark as
+the last statement, so that the mark's lock is held only for a moment. Cluster and task id are the mark's primary
+key, so a task can have only one. There are four cases:
+
+- The mark is inserted and committed: the task took effect, and the check finds the mark.
+- The mark exists already: another run has committed, so this transaction is rolled back (AlreadyExecuted).
+- The process is killed before the commit: the database rolls back the effect and the mark.
+- The connection is lost during the commit: the outcome is unknown (CommitUnknown), and the check finds it out.
+
+If the check finds no mark, it tries to insert one, and rolls back. The insert waits if the server has not yet
+finished the dead worker's transaction. Without this the check could answer False, and the transaction commit later.
+
+The running task learns of each case, because what its handler has submitted must exist exactly if the effect does
+(oncekeeper/submits/owned.py). If the application has an outbox, the same transaction has these tasks as its rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from contextvars import ContextVar, Token
+from datetime import UTC, datetime
+from enum import Enum
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy.exc import IntegrityError, SQLAlchemyError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from oncekeeper.connection.discovery import CLUSTER_VARIABLE, find_cluster
+from oncekeeper.context import CurrentTask, running_task
+from oncekeeper.errors import AlreadyExecuted, CommitUnknown, InvalidHandler, SecondTransaction
+from oncekeeper.handlers import Found, Handler
+from oncekeeper.sql import transactions
+from oncekeeper.sql.engines import DIALECTS, create_table, inner, is_autocommit, opened
+from oncekeeper.submits.owned import Submit, owned_by
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+POSTGRES_WROTE = """
+    SELECT txid_current_if_assigned() IS NOT NULL AND EXISTS (
+      SELECT FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation
+      WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation'
+        AND c.relkind IS DISTINCT FROM 'S' AND c.relpersistence IS DISTINCT FROM 't'
+        AND (l.mode = 'RowExclusiveLock' OR l.mode NOT IN ('AccessShareLock', 'RowShareLock')
+             AND (c.oid IS NULL OR age(c.xmin) <= 0)))"""
+"""Whether the open transaction wrote.
+
+A transaction without an id wrote nothing. One with an id may have written nothing, too: it also gets an id when it
+locks rows or a table, when it draws from a sequence, or when a savepoint takes its writes back. So the query also
+looks at its locks:
+
+- INSERT, UPDATE, DELETE and COPY hold RowExclusiveLock until the end.
+- A stronger lock comes from LOCK TABLE, or from a change of the table itself. In the second case the table's row in
+  pg_class is gone, or as new as this transaction.
+- Sequences and temporary tables do not count as effects.
+"""
+
+POSTGRES_SCHEMA = """
+    SELECT nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.oid = to_regclass(quote_ident(:name))"""
+
+_log = logging.getLogger("oncekeeper.checks")
+
+BUSY_TIMEOUT_MS = 30_000
+"""How long a handler waits for its turn to write to an SQLite file. The driver's default of 5 s is too short for
+many workers."""
+
+# SQLite: total_changes() at the begin of the transaction, under "", and at each savepoint, under its name
+_CHANGES = "oncekeeper_changes"
+_BUSY_SET = "oncekeeper_busy_set"
+_SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\S+)")  # as SQLAlchemy writes it
+_READS = ("SELECT", "WITH", "VALUES", "EXPLAIN")
+_OUTSIDE = ("PRAGMA", "VACUUM", "ATTACH", "DETACH", "BEGIN", "COMMIT", "END", "ROLLBACK")
+
+
+class _Outcome(Enum):
+    """What this run of the handler knows about the task's mark."""
+
+    NONE = 1
+    UNKNOWN = 2  # the connection was lost during the commit
+    COMMITTED = 3  # by this run
+    FOUND = 4  # by an earlier run
+
+
+class SqlMarks:
+    """The CheckStrategy of ``checks.sql``. Safe for threads."""
+
+    def __init__(
+        self,
+        engine: sa.Engine | AsyncEngine | str,
+        table: str,
+        must_mark: bool = False,
+        result: Callable[..., Any] | None = None,
+    ) -> None:
+        self.engine = opened(engine)
+        self._engine = inner(self.engine)
+        # A schema_translate_map of the application is for its own tables, not for ours.
+        self._plain = self._engine.execution_options(schema_translate_map=None)
+        dialect = self._engine.dialect.name
+        if dialect not in DIALECTS:
+            raise InvalidHandler(
+                f"checks.sql knows {' and '.join(DIALECTS)}, and cannot ask {dialect} whether a transaction "
+                'wrote: take on_doubt="check", and insert a row of your own that the check looks for'
+            )
+        if is_autocommit(self._engine):
+            raise InvalidHandler(
+                'checks.sql cannot mark an engine with isolation_level="AUTOCOMMIT": every statement would be a '
+                "transaction of its own"
+            )
+        self._sqlite = dialect == "sqlite"
+        schema, _, name = table.rpartition(".")
+        self._table = _mark_table(name, schema or None)
+        self._must_mark = must_mark
+        self._result = result
+        self._warned = False
+        self._cluster: str | None = None
+        self.put_owned: Callable[[sa.Connection, list[Submit]], list[Submit]] | None = None
+        """Inserts submits into the application's outbox, in the handler's transaction, and returns those that it
+        took. None: there is no outbox."""
+        self._ready_in = 0  # pid of the process that has created or found the table
+        event.listen(self._engine, "checkout", self._on_checkout)
+        transactions.watch(self._engine, self._has_written)
+        event.listen(self._engine, "begin", self._on_begin)
+        event.listen(self._engine, "begin_twophase", self._on_begin_twophase)
+        if self._sqlite:
+            event.listen(self._engine, "before_cursor_execute", self._before_execute)
+
+    def verify(self, handler: Handler) -> None:
+        """Raises InvalidHandler if only one of handler and engine is async: the handler would leave no marks."""
+        if handler.is_async and not self.is_async:
+            raise InvalidHandler(
+                f"{handler.name}: an async handler writes through an AsyncEngine: give that one to checks.sql, or "
+                "make the handler a plain function, which runs in a thread"
+            )
+        if self.is_async and not handler.is_async:
+            raise InvalidHandler(
+                f"{handler.name}: checks.sql got an AsyncEngine, so the handler must be async"
+            )
+
+    @property
+    def is_async(self) -> bool:
+        return self._engine.dialect.is_async
+
+    # --- CheckStrategy ----------------------------------------------------------------------------------------
+
+    def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
+        # an async handler does this at its first transaction, where it may wait for the database
+        if not self.is_async:
+            self._prepare(self._plain)
+        return _Recording(self, task)
+
+    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
+        """Returns whether the task has a mark; None if the database does not answer, or if the mark is of a partial
+        effect."""
+        try:
+            answer = asyncio.run(self._ask_async(task)) if self.is_async else self._ask(self._plain, task)
+            return Found(self._result(**arguments)) if answer and self._result is not None else answer
+        except (SQLAlchemyError, OSError):
+            return None  # the node asks again later, and finally leaves it to a person
+
+    async def _ask_async(self, task: CurrentTask) -> bool | None:
+        """Like ``_ask``, for async engines. Uses a pool of its own, because connections belong to the event loop
+        that opened them."""
+        from sqlalchemy.util import greenlet_spawn
+
+        engine = self._apart()
+        try:
+            return await greenlet_spawn(self._ask, engine, task)
+        finally:
+            await greenlet_spawn(engine.dispose)
+
+    def _ask(self, engine: sa.Engine, task: CurrentTask) -> bool | None:
+        self._prepare(engine)
+        with engine.connect() as connection:
+            if (mark := self._standing(connection, task)) is not None:
+                return None if mark.partial else True
+            connection.rollback()
+            # Call begin() before our own BEGIN IMMEDIATE. The application may have a "begin" listener that sends a
+            # BEGIN, as SQLAlchemy recommends for SQLite, and a second BEGIN is an error. If the listener's BEGIN is
+            # a deferred one, the insert below waits for the lock instead.
+            connection.begin()
+            if self._sqlite:
+                self._begin_immediate(connection)
+            try:
+                self._insert(connection, task)
+            except IntegrityError:
+                return True  # the dead worker's transaction was still open, and has committed now
+            finally:
+                connection.rollback()
+            return False
+
+    # --- marks ------------------------------------------------------------------------------------------------
+
+    def _apart(self) -> sa.Engine:
+        """Returns an engine for the same database with a connection pool of its own."""
+        return sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
+
+    def _prepare(self, engine: sa.Engine) -> None:
+        """Creates the table of marks if there is none, once in each process. Raises if the database cannot be
+        reached; the handler is not started then."""
+        if self._ready_in == os.getpid():
+            return
+        if self._cluster is None:
+            # Nodes set the variable for their workers. Without it, as in tests, marks have "" for the cluster.
+            self._cluster = find_cluster().cluster_id if os.environ.get(CLUSTER_VARIABLE) else ""
+        with engine.connect() as connection:
+            if self._table.schema is None and not self._sqlite:
+                # Always name the schema, because a handler may set another search_path. If the table exists
+                # already, use the first schema of the search_path that has it.
+                found = connection.execute(sa.text(POSTGRES_SCHEMA), {"name": self._table.name}).scalar()
+                self._table = _mark_table(self._table.name, found or engine.dialect.default_schema_name)
+            create_table(connection, self._table)
+        self._ready_in = os.getpid()
+
+    def _insert(self, connection: sa.Connection, task: CurrentTask) -> None:
+        row = {"fence": task.fence, "at": datetime.now(UTC), "partial": False, **self._key(task)}
+        connection.execute(self._table.insert().values(row))
+
+    def _key(self, task: CurrentTask) -> dict[str, Any]:
+        return {"cluster": self._cluster or "", "task_id": task.id_text}
+
+    def _is(self, task: CurrentTask) -> sa.ColumnElement[bool]:
+        key, columns = self._key(task), self._table.c
+        return sa.and_(columns.cluster == key["cluster"], columns.task_id == key["task_id"])
+
+    def _standing(self, connection: sa.Connection, task: CurrentTask) -> Any:
+        """Returns the task's mark, with its ``fence`` and whether it is ``partial``; None if there is none."""
+        columns = self._table.c
+        return connection.execute(
+            sa.select(columns.fence, columns.partial).where(self._is(task))
+        ).one_or_none()
+
+    def unmarked(self, task: CurrentTask) -> str:
+        """Returns a remark for a run that returned without a mark: it had nothing to write, or wrote by another way
+        than this engine."""
+        why = "committed nothing through the engine of checks.sql"
+        if self._must_mark:
+            raise InvalidHandler(f"{task.handler}: must_mark=True, and task {task.id_text} {why}")
+        if not self._warned:
+            self._warned = True
+            _log.warning(
+                "%s returned without a mark: it %s. If it has an effect elsewhere, a crash can repeat it. "
+                "must_mark=True makes this an error. (Said once in each process.)",
+                task.handler,
+                why,
+            )
+        return f"it left no mark, because it {why}"
+
+    # --- the commit -------------------------------------------------------------------------------------------
+
+    def _on_checkout(self, driver: Any, record: Any, lent: Any) -> None:
+        """Replaces ``commit`` of a connection that the pool lends out. ``lent`` is SQLAlchemy's proxy of the
+        driver's connection. Callers get the proxy, so its own attributes are found first."""
+        # weak: a strong reference would keep the connection from returning to the pool
+        lent.commit = partial(self._commit, weakref.ref(lent))
+        if self._sqlite and running_task() is not None:
+            lent.info[_CHANGES] = {"": lent.driver_connection.total_changes}
+
+    def _commit(self, reference: weakref.ref[Any]) -> None:
+        lent = reference()
+        assert lent is not None, "its own method was called"
+        recording = _recording.get()
+        with transactions.committing(lent):
+            if recording is None or recording.marks._engine is not self._engine:
+                lent.dbapi_connection.commit()
+            else:
+                recording.marks._commit_marked(lent, recording)
+
+    def _has_written(self, lent: Any) -> bool:
+        if self._sqlite:
+            return bool(lent.driver_connection.total_changes != lent.info.get(_CHANGES, {}).get(""))
+        return bool(self._connection(lent).exec_driver_sql(POSTGRES_WROTE).scalar_one())
+
+    def _commit_marked(self, lent: Any, recording: _Recording) -> None:
+        if not self._has_written(lent):
+            lent.dbapi_connection.commit()
+            return
+        connection, owned = self._connection(lent), recording.owned
+        transaction = transactions.transaction_of(lent, owned)
+        transaction.has_written = True
+        try:
+            transactions.take_from_block(owned)
+            self._insert(connection, recording.task)
+            submits = owned.committing(transaction)
+            transactions.update_notes(owned)
+            in_outbox = self.put_owned(connection, submits) if submits and self.put_owned is not None else []
+        except BaseException as error:
+            # Roll back now. Otherwise the transaction holds its locks until the handler releases the connection.
+            if lent.is_valid:  # SQLAlchemy has discarded a connection that was lost
+                lent.rollback()
+            if isinstance(error, IntegrityError):
+                raise self._refusal(lent, recording) from error
+            raise
+        recording.outcome = _Outcome.UNKNOWN
+        try:
+            lent.dbapi_connection.commit()
+        except BaseException as error:
+            dialect = self._engine.dialect
+            is_answer = isinstance(error, dialect.loaded_dbapi.Error)
+            if is_answer and not dialect.is_disconnect(cast(Any, error), lent.dbapi_connection, None):
+                recording.outcome = _Outcome.NONE  # the database has rolled back
+            else:
+                owned.commit_lost(transaction, submits)
+            raise
+        recording.outcome = _Outcome.COMMITTED
+        owned.committed(submits, in_outbox)
+
+    def _refusal(self, lent: Any, recording: _Recording) -> Exception:
+        """Returns the error to raise when the mark could not be inserted. Leaves no transaction open."""
+        text = recording.task.id_text
+        connection = self._connection(lent)
+        if recording.outcome is _Outcome.COMMITTED:
+            # Note in the mark that the effect is partial. Otherwise the next attempt finds the mark, and half of
+            # the effect counts as all of it.
+            connection.execute(self._table.update().where(self._is(recording.task)).values(partial=True))
+            lent.dbapi_connection.commit()
+        mark = self._standing(connection, recording.task)
+        lent.rollback()
+        if mark is not None and mark.partial:
+            return SecondTransaction(
+                f"task {text}: the handler commits a second transaction, which was rolled back; one mark "
+                "cannot tell of two: put the effect into one transaction, or submit the rest as a task"
+            )
+        recording.outcome = _Outcome.FOUND
+        if mark is not None:
+            recording.owned.committed_before(mark.fence)
+        return AlreadyExecuted(f"task {text} has taken effect before; this transaction was rolled back")
+
+    def _connection(self, lent: Any) -> sa.Connection:
+        """Returns a connection that uses the open transaction of ``lent``, and calls no listeners of the
+        application."""
+        return sa.Connection(self._plain, connection=lent, _has_events=False)
+
+    # --- other events of the engine ---------------------------------------------------------------------------
+
+    def _task(self) -> _Recording | None:
+        recording = _recording.get()
+        return recording if recording is not None and recording.marks is self else None
+
+    def _on_begin(self, connection: sa.Connection) -> None:
+        if self._sqlite and running_task() is not None:
+            driver: Any = connection.connection.driver_connection
+            connection.info[_CHANGES] = {"": driver.total_changes}
+        if (recording := self._task()) is None:
+            return
+        if is_autocommit(connection):
+            raise SecondTransaction(
+                f"task {recording.task.id_text}: checks.sql cannot mark a connection with "
+                'isolation_level="AUTOCOMMIT": every statement would be a transaction of its own'
+            )
+        if self._ready_in != os.getpid():
+            token = _recording.set(None)  # creating the table must not count as a write of the handler
+            apart = self._apart()
+            try:
+                self._prepare(apart)
+            finally:
+                apart.dispose()
+                _recording.reset(token)
+
+    def _on_begin_twophase(self, connection: sa.Connection, xid: Any) -> None:
+        if (recording := self._task()) is not None:
+            raise SecondTransaction(
+                f"task {recording.task.id_text}: checks.sql cannot mark a two-phase transaction, which another "
+                "process may commit or roll back later: use an ordinary one"
+            )
+
+    # --- SQLite -----------------------------------------------------------------------------------------------
+
+    def _before_execute(
+        self,
+        connection: sa.Connection,
+        cursor: Any,
+        statement: str,
+        parameters: Any,
+        context: Any,
+        executemany: bool,
+    ) -> None:
+        """Begins the transaction before the handler's first statement, with BEGIN IMMEDIATE.
+
+        The driver would begin it only before the first write, and deferred. Then other writers could change what
+        the handler has read before, and of two writers one would fail at once instead of waiting.
+        """
+        if (recording := self._task()) is None:
+            return
+        lent = connection.connection
+        word = transactions.first_word(statement)
+        if savepoint := _SAVEPOINT.match(statement):
+            self._count_savepoint(lent, savepoint[2], taken_back=bool(savepoint[1]))
+        if word in _OUTSIDE:
+            return
+        if (holder := recording.lock_holder) is not None and holder is not lent and _in_transaction(holder):
+            if word in _READS:
+                # the handler writes on another connection and only reads here; a lock would wait for itself
+                return
+            raise SecondTransaction(
+                f"task {recording.task.id_text}: the handler writes on two connections at a time; the second would "
+                "wait for the first for ever: put all of the effect into one transaction"
+            )
+        self._begin_immediate(connection)
+        recording.lock_holder = lent
+
+    def _count_savepoint(self, lent: Any, name: str, taken_back: bool) -> None:
+        """Corrects the count of changes. SQLite still counts writes that were rolled back to a savepoint, so add
+        them to the count at the begin of the transaction."""
+        before, now = lent.info[_CHANGES], lent.driver_connection.total_changes
+        if taken_back:
+            before[""] += now - before[name]
+        before[name] = now
+
+    def _begin_immediate(self, connection: sa.Connection) -> None:
+        driver: Any = connection.connection.dbapi_connection
+        if _BUSY_SET not in connection.info:
+            driver.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_MS}")
+            connection.info[_BUSY_SET] = True
+        if _in_transaction(connection.connection):
+            return  # it has begun, perhaps by a listener of the application
+        try:
+            driver.execute("BEGIN IMMEDIATE")
+        except connection.dialect.loaded_dbapi.Error as error:  # raise the same error as SQLAlchemy
+            raise sa.exc.OperationalError("BEGIN IMMEDIATE", None, error) from error
+
+
+class _Recording:
+    """One run of a handler, and what became of its mark."""
+
+    __slots__ = ("_token", "lock_holder", "marks", "note", "outcome", "owned", "sessions", "task")
+
+    def __init__(self, marks: SqlMarks, task: CurrentTask) -> None:
+        self.marks = marks
+        self.task = task
+        self.owned = owned_by(task)
+        self.outcome = _Outcome.NONE
+        self.note = ""
+        self.lock_holder: Any = None  # SQLite: the connection that holds the write lock
+        self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        self._token: Token[_Recording | None] | None = None
+
+    def __enter__(self) -> _Recording:
+        self._token = _recording.set(self)
+        self.owned.database = self.marks._engine
+        self.owned.needs_keys = self.marks.put_owned is not None
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._token is not None:
+            _recording.reset(self._token)
+        self._close_sessions()
+        if error is None and self.outcome is _Outcome.NONE:
+            self.note = self.marks.unmarked(self.task)
+        if not isinstance(error, (Exception, asyncio.CancelledError)):
+            return
+        if isinstance(error, (AlreadyExecuted, SecondTransaction)):
+            return
+        # The handler raised another error, perhaps after it had caught ours. Raise ours again, because it says what
+        # became of the task.
+        text = self.task.id_text
+        if self.outcome is _Outcome.FOUND:
+            raise AlreadyExecuted(f"task {text} has taken effect before") from error
+        if self.outcome is _Outcome.UNKNOWN:
+            raise CommitUnknown(
+                f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
+            ) from error
+
+    def _close_sessions(self) -> None:
+        """Closes sessions that the handler left open, such as a scoped_session. They still hold what the handler
+        did not commit. The next task of this thread would commit that under its own mark, and a retry of this task
+        would write it a second time."""
+        for session in self.sessions:
+            if session.in_transaction():
+                try:
+                    session.close()
+                except SQLAlchemyError:  # the connection is lost, so the database rolls back by itself
+                    session.invalidate()
+
+
+_recording: ContextVar[_Recording | None] = ContextVar("oncekeeper_sql_recording", default=None)
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
+    recording = _recording.get()
+    # Not for async engines: an AsyncSession can only be closed on its event loop, and async handlers do not share
+    # the session of a thread.
+    if recording is not None and transaction.parent is None and not recording.marks.is_async:
+        recording.sessions.add(session)
+
+
+def _mark_table(name: str, schema: str | None) -> sa.Table:
+    return sa.Table(
+        name,
+        sa.MetaData(),
+        # The cluster is a part of the key, because range ids of different clusters are the same numbers, and a
+        # database may be used by one cluster after another.
+        sa.Column("cluster", sa.String(64), primary_key=True),
+        sa.Column("task_id", sa.String(64), primary_key=True),
+        sa.Column("fence", sa.BigInteger, nullable=False),
+        sa.Column("at", sa.DateTime(timezone=True), nullable=False),
+        # True if the handler tried to commit a second transaction, so that only a part of its effect was committed.
+        sa.Column("partial", sa.Boolean, nullable=False),
+        schema=schema,
+    )
+
+
+def _in_transaction(lent: Any) -> bool:
+    return bool(lent.is_valid and lent.driver_connection.in_transaction)

@@ -1,0 +1,42 @@
+"""What waits in the table of an outbox (oncekeeper/sql/outbox.py), as a worker tells it to its node.
+
+It is apart from the outbox, because nodes do not import SQLAlchemy."""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.text.cutting import cut
+
+LOOKED_AT = 1_000
+"""How many rows a look reads, the oldest first."""
+TEXT_MAX = 300
+
+
+class OutboxRows(msgspec.Struct, frozen=True):
+    """Rows that wait for the same."""
+
+    app: str
+    count: int
+    first: str
+    """Tells the oldest of these rows from all others, also from later ones with the same number."""
+    is_ours: bool
+    refused: str = ""
+    """Why the cluster did not take the oldest one; "" if these rows were not refused."""
+
+
+class OutboxLook(msgspec.Struct, frozen=True):
+    rows: tuple[OutboxRows, ...] = ()
+    trouble: str = ""
+    """The error that keeps rows from being moved or read."""
+    is_unknown: bool = False
+    """Whether the table could not be read. Then it may have rows."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.rows and not self.is_unknown
+
+
+def first_line(text: str) -> str:
+    """The further lines of a database's error have the statement, with the arguments of tasks."""
+    return cut(text.strip().partition("\n")[0], TEXT_MAX)

@@ -1,0 +1,188 @@
+"""How a task stands in a row of the outbox (oncekeeper/sql/outbox.py), and how such rows are stored in the task
+log.
+
+Anybody who may write to the table can put anything into a row. So each row is checked, and a wrong one is refused
+alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+
+from oncekeeper.dedup.ids import NO_IDS, Ids, parse_runs, run_texts
+from oncekeeper.errors import InvalidTask, KeyConflict
+from oncekeeper.message.envelope import (
+    THENS,
+    TIME_MS_MAX,
+    UNDECODABLE,
+    TaskBatch,
+    check_number_after,
+    check_traceparent,
+    decode_batch,
+    encode_batch,
+    explain,
+)
+from oncekeeper.submits.owned import Submit, SubmitRoute
+from oncekeeper.text.cutting import quoted
+
+if TYPE_CHECKING:
+    from oncekeeper.client import Client
+    from oncekeeper.handlers import Handler
+
+DEPENDENT = "+after"
+"""Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``. Their
+``body`` is a Dependent. So the table needs no new column. And nodes of older releases, which would start such a
+task too early, leave its row to newer ones."""
+GROUP = "+group"
+"""Follows the application's name in the rows of tasks that have their ids already, and no keys: a large group
+that a handler has submitted. Their ``body`` is a batch as the log has it, and their ``task_key`` the id of the
+cluster."""
+SUBMITTED_STEP_MS = 100
+"""The time of a submit is rounded up to this, so that many rows share one write to the log."""
+_GROUP_TASKS = 256  # in one row; each may have the largest body
+
+_Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)]
+
+
+class Dependent(msgspec.Struct, omit_defaults=True):
+    after: list[str]
+    if_fails: str
+    body: msgspec.Raw
+    submitted_ms: _Time = 0
+    tracestate: str = ""
+
+
+Entry = tuple[str, str, str, str, str, int, int, str, str]
+COLUMNS = ("app", "handler", "queue", "task_key", "body", "ttr_ms", "due_ms", "then", "traceparent")
+"""The columns of a row that the submitter fills, in the order of ``Entry``."""
+
+
+def row_of(
+    entry: Entry, after: Ids, if_fails: str, submitted_ms: int = 0, tracestate: str = ""
+) -> dict[str, Any]:
+    """Returns the row of a task, by column. ``submitted_ms``: only for a task that expires."""
+    values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
+    if after or submitted_ms or tracestate:
+        body = msgspec.Raw(values["body"].encode())
+        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate)
+        values["app"] += DEPENDENT
+        values["body"] = msgspec.json.encode(dependent).decode()
+    return values
+
+
+def rows_of_group(app: str, cluster_id: str, batch: TaskBatch) -> Iterator[dict[str, Any]]:
+    for at in range(0, len(batch), _GROUP_TASKS):
+        body = encode_batch(batch.part(at, min(_GROUP_TASKS, len(batch) - at))).decode()
+        yield row_of((app + GROUP, batch.handler, batch.queue, cluster_id, body, 0, 0, "", ""), NO_IDS, "")
+
+
+def _store_group(client: Client, row: Any) -> None:
+    """Raises InvalidTask."""
+    if row.task_key != client.cluster_id:
+        raise InvalidTask("task_key", "names another cluster, and here the same ids are other tasks")
+    batch = decode_batch(str(row.body).encode())
+    client.put_submits([Submit(client, [batch], [])], SubmitRoute())
+
+
+class _Columns(msgspec.Struct):
+    number: int
+    app: str
+    handler: str
+    queue: str
+    task_key: str
+    body: str
+    ttr_ms: int
+    due_ms: _Time
+    then: str
+    traceparent: str
+
+
+class _Shared(msgspec.Struct, frozen=True):
+    """What the tasks have in common that the cluster stores in one call: arguments of ``Client.store``."""
+
+    handler: str
+    queue: str
+    ttr_ms: int
+    due_ms: int
+    then: str
+    traceparent: str
+    after: Ids
+    if_fails: str
+    submitted_ms: int
+    tracestate: str
+
+
+class _Task(msgspec.Struct):
+    number: int
+    key: str
+    body: bytes
+
+
+def store_rows(client: Client, rows: Iterable[Any], handlers: Mapping[str, Handler]) -> dict[int, str]:
+    """Stores the tasks of these rows. Of several rows with the same key, the one with the lowest number counts.
+    Returns the reason for each row that the cluster does not take, by its number."""
+    refused: dict[int, str] = {}
+    firsts: dict[_Shared, list[_Task]] = {}
+    repeats: dict[_Shared, list[_Task]] = {}  # they are stored only to find out whether they conflict
+    seen: set[tuple[str, str]] = set()
+    for row in sorted(rows, key=lambda row: row.number):
+        try:
+            if row.app.endswith(GROUP):
+                _store_group(client, row)
+                continue
+            shared, task = _task_of(row)
+        except (InvalidTask, KeyConflict) as error:
+            refused[row.number] = str(error)
+            continue
+        (repeats if (shared.queue, task.key) in seen else firsts).setdefault(shared, []).append(task)
+        seen.add((shared.queue, task.key))
+    for shared, tasks in (*firsts.items(), *repeats.items()):
+        refused.update(_store(client, shared, tasks, handlers.get(shared.handler)))
+    return refused
+
+
+def _task_of(row: Any) -> tuple[_Shared, _Task]:
+    """Raises InvalidTask for mistakes that ``Client.store`` does not look for."""
+    try:
+        found = msgspec.convert(row, _Columns, from_attributes=True)
+        body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
+        if found.app.endswith(DEPENDENT):
+            dependent = msgspec.json.decode(body, type=Dependent)
+            body, after, if_fails = bytes(dependent.body), parse_runs(dependent.after), dependent.if_fails
+            submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
+            tracestate = dependent.tracestate
+    except UNDECODABLE as error:
+        raise InvalidTask(*explain(error, "body")) from None
+    except ValueError as error:
+        raise InvalidTask("after", str(error)) from None
+    if found.then not in ("", *THENS):
+        raise InvalidTask(
+            "then", f"must be empty, or one of {', '.join(THENS)}, not {quoted(found.then, 40)}"
+        )
+    check_traceparent(found.traceparent)
+    options = found.handler, found.queue, found.ttr_ms, found.due_ms, found.then, found.traceparent
+    shared = _Shared(
+        *options, check_number_after(after), if_fails, min(submitted_ms, TIME_MS_MAX), tracestate
+    )
+    return shared, _Task(found.number, found.task_key, body)
+
+
+def _store(
+    client: Client, shared: _Shared, tasks: list[_Task], handler: Handler | None
+) -> Iterator[tuple[int, str]]:
+    """Yields the number of each refused row, with the reason."""
+    bodies, keys = [task.body for task in tasks], [task.key for task in tasks]
+    try:
+        client.store(bodies=bodies, keys=keys, **msgspec.structs.asdict(shared))
+    except (KeyConflict, InvalidTask) as error:
+        if half := len(tasks) // 2:
+            yield from _store(client, shared, tasks[:half], handler)
+            yield from _store(client, shared, tasks[half:], handler)
+            return
+        # The log compares JSON texts. As for ``submit``, the same set in another order is no conflict.
+        first = error.standing.get(keys[0]) if isinstance(error, KeyConflict) else None
+        if first is None or handler is None or not handler.signature.are_equal(first, bodies[0]):
+            yield tasks[0].number, str(error)

@@ -1,0 +1,100 @@
+"""The options of a submit: as programs give them, and as the tasks are stored."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from datetime import datetime
+from typing import TypedDict
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import InvalidTask, NoCluster
+from oncekeeper.handle import Before, cluster_id_of, ids_before
+from oncekeeper.message.envelope import check_after
+from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
+
+ONE_KEY = "is one key for many tasks: give keys=[...] to submit_many"
+
+
+class SubmitOptions(TypedDict, total=False):
+    """What ``Task.options`` takes, which explains them, and ``Client.submit``."""
+
+    key: str | None
+    ttr: Duration | None
+    queue: str | None
+    delay: Delay | None
+    due: datetime | str | None
+    then: str | None
+    after: Before | None
+    if_fails: str | None
+    submit_now: bool
+
+
+class Options(msgspec.Struct, frozen=True):
+    """The same, checked. ``queue=None`` and ``ttr_ms=0`` mean: as the handler declares it."""
+
+    key: str | None = None
+    ttr_ms: int = 0
+    queue: str | None = None
+    delay_ms: int | None = None
+    due_ms: int = 0
+    then: str = ""
+    after: Ids = Ids()
+    if_fails: str = ""
+    submit_now: bool = False
+
+    def when(self, now_ms: int) -> int:
+        """Returns when a task that is submitted at ``now_ms`` is due, in milliseconds of the epoch; 0: at once."""
+        if self.due_ms and self.due_ms <= now_ms:
+            warnings.warn("due lies in the past: the task runs now", stacklevel=4)
+        return self.due_ms if self.delay_ms is None else now_ms + self.delay_ms
+
+
+def checked(
+    client: Callable[[], object],
+    *,
+    key: str | None = None,
+    ttr: Duration | None = None,
+    queue: str | None = None,
+    delay: Delay | None = None,
+    due: datetime | str | None = None,
+    then: str | None = None,
+    after: Before | None = None,
+    if_fails: str | None = None,
+    submit_now: bool = False,
+) -> Options:
+    """Raises InvalidTask for a wrong option. ``client`` returns the client that submits. It is needed only if there
+    are tasks before these: they must be of the same cluster."""
+    check_chosen(delay, due, then)
+    check_after(if_fails, after is not None)
+    before = ids_before(after, lambda: _cluster_id(client))
+    return Options(
+        key,
+        0 if ttr is None else _ttr_ms(ttr),
+        queue,
+        None if delay is None else delay_ms(delay),
+        0 if due is None else due_ms(due, wall_ms()),
+        then or "",
+        before,
+        if_fails or "" if before else "",
+        submit_now,
+    )
+
+
+def _cluster_id(client: Callable[[], object]) -> str:
+    try:
+        return cluster_id_of(client())
+    except NoCluster:
+        return ""  # the program submits only in transactions
+
+
+def _ttr_ms(ttr: Duration) -> int:
+    try:
+        ms = duration_ms(ttr)
+    except ValueError as error:
+        raise InvalidTask("ttr", str(error)) from None
+    if ms < 0:
+        raise InvalidTask("ttr", f"must be 0 (the handler's own) or more, not {ttr}")
+    return max(1, ms) if isinstance(ttr, float) and ttr > 0 else ms  # a short time is not rounded to 0

@@ -1,0 +1,655 @@
+"""When does a submit exist? ``OwnedTasks`` answers that for one attempt of a task, and all other modules ask it.
+
+While a handler runs, ``submit`` gives the new tasks their ids, and the attempt *holds* them. They are stored if the
+work that submitted them takes effect, and dropped if it does not:
+
+    state    event                                                            new state
+    held     the handler returns                                              stored, with a mark
+    held     the handler raises                                               dropped
+    held     the handler raises, and its effect was committed                 stored early
+    held     the handler asks about it, or has submitted too much to hold     stored early
+    held     the transaction or savepoint in which it was made is undone      dropped
+    held     the effect is committed, with an outbox                          stored, in that transaction
+    held     the effect is committed, without one                             held, outside of all transactions
+    held     the connection is lost during that commit                        unknown
+    unknown  the handler's next commit shows what became of that one          held, and then as above
+    held     the effect turns out to be that of an earlier attempt            dropped; the notes of that one count
+    any      the worker dies, and a check or a person says "executed"         stored from its note, if it has one
+
+"Stored" and "dropped" are final. Transactions are those of the engine of ``checks.sql``
+(oncekeeper/sql/transactions.py). oncekeeper/submits/owned_records.py says how marks, notes and early records keep
+another attempt from storing the same tasks again.
+
+Kafka has no such records, and neither has a client that sends its tasks to a node. There the tasks get keys made
+of the running task's id and of their arguments. Another attempt submits the same keys again, and the cluster
+runs each key once. A submit that would need a note is stored at once there, unless an outbox takes it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from enum import Enum
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, NamedTuple, cast
+
+from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, running_task
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
+from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
+from oncekeeper.host import fork_safety
+from oncekeeper.log.keys import known_keys
+from oncekeeper.log.port import KeyedLog, ResultLog, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.submits import inherited
+from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_id, note_of
+
+TOGETHER_MAX = 65_536
+"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it is over."""
+BYTES_MAX = 256 << 20
+"""The most bytes of arguments that a worker holds back for one handler. More would take long to store at once."""
+_LATE_S = 60.0
+_THREADS_END_S = 1.0  # how long the threads of a handler or block that has raised may take to end
+_NAMES_MAX = 3
+
+_log = logging.getLogger("oncekeeper.client")
+_order = count()
+
+Numbers = list[tuple[list[int], int]]
+"""The numbers in the keys of some tasks, and the heaps from which they were taken."""
+
+
+class SubmitState(Enum):
+    HELD = 1
+    UNKNOWN = 2
+    STORED = 3
+    DROPPED = 4
+
+
+class Submit:
+    """The tasks of one call of ``submit`` or ``submit_many``."""
+
+    __slots__ = ("batches", "client", "is_given_back", "note", "numbers", "order", "state", "thread")
+
+    def __init__(self, client: OwnedStore, batches: Sequence[TaskBatch], numbers: Numbers) -> None:
+        self.client = client
+        self.batches = batches
+        self.numbers = numbers
+        self.state = SubmitState.HELD
+        self.is_given_back = False
+        self.order = next(_order)
+        self.note: int | None = None
+        self.thread = inherited.started_thread.get()
+        """The thread that submitted, if the handler or block started it: it may outlive them. Otherwise None."""
+
+    @property
+    def tasks(self) -> int:
+        return sum(map(len, self.batches))
+
+    @property
+    def size(self) -> int:
+        return sum(sum(map(len, batch.bodies)) for batch in self.batches)
+
+
+def batches_of(submits: Iterable[Submit]) -> list[TaskBatch]:
+    return [batch for each in submits for batch in each.batches]
+
+
+def outliving(submits: Iterable[Submit], own_thread: threading.Thread | None = None) -> list[Submit]:
+    """Returns the submits of threads that outlive the handler or block that has started them, and has raised.
+
+    Such a thread may send what all handlers give it, so its tasks must not be dropped."""
+    until = time.monotonic() + _THREADS_END_S
+    found = []
+    for each in submits:
+        if each.thread is not None and each.thread is not own_thread:
+            each.thread.join(max(0.0, until - time.monotonic()))
+            if each.thread.is_alive():
+                found.append(each)
+    return found
+
+
+class Transaction:
+    """A transaction of the handler, as the submits that were made while it was open."""
+
+    def __init__(self, owned: OwnedTasks) -> None:
+        self.owned = owned
+        self.submits: list[Submit] = []
+        self.has_written = False
+
+    def takes_submit(self) -> bool:
+        """Whether a submit that is made here and now is a part of this transaction."""
+        raise NotImplementedError
+
+    @staticmethod
+    def savepoint() -> int:
+        """Returns what ``OwnedTasks.roll_back`` needs to undo only the submits from now on."""
+        return next(_order)
+
+
+class OwnedTasks:
+    """The submits of one attempt. Safe for threads."""
+
+    def __init__(self, task: CurrentTask) -> None:
+        self.task = task
+        self.database: Any = None
+        """The engine whose transactions count."""
+        self.transactions: dict[Transaction, None] = {}
+        self.needs_keys = False
+        """Whether all tasks must have keys, because they may go through the outbox of a database."""
+        self.took_effect = False
+        """Whether this attempt has committed the effect."""
+        self.earlier_fence = 0
+        """The fence of an earlier attempt which has committed the effect; 0: none is known."""
+        self.undone: Counter[str] = Counter()
+        """How many tasks of each handler were dropped with a transaction."""
+        self._attempt = attempt_of(task)
+        self._pid = os.getpid()
+        self._waiting: dict[Submit, None] = {}  # held or unknown, in their order
+        self._tasks = self._size = 0  # of those
+        self._late_s = 0.0  # after this time of the monotonic clock, the next submit is worth a warning
+        self._by_id: dict[TaskId, Submit] | None = None  # made when the handler first asks about a task
+        self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}  # the tasks that got a key from the program
+        self._existing: set[TaskId] = set()  # those of them that somebody had submitted before
+        self._notes = 0
+        self._noting: OwnedStore | None = None  # a client of our own cluster
+        self._stale_notes: list[int] = []  # of submits that were stored or dropped
+        self._lost_commit: list[Submit] | None = None  # the submits in a transaction whose fate is unknown
+        self._in_outbox: dict[Submit, None] = {}  # they exist, but the cluster may not know them yet
+        self._early: dict[object, EarlyTasks] = {}  # by cluster
+        self._free_numbers: dict[str, list[int]] = {}
+        """For each digest, a heap of the numbers that are free for equal tasks. All numbers after the last one are
+        free, too."""
+        # Held during writes to the log. Changes of state take fork_safety.none_meanwhile() instead, because the
+        # event loop makes some of them, and must not wait for the log.
+        self._writing = threading.RLock()
+
+    @property
+    def _home(self) -> str:
+        return "" if self._attempt.host is None else self._attempt.host.results.home
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the handler runs, and in this process. A child that it has forked stores its tasks itself."""
+        return self._attempt.phase is Phase.RUNNING and self.is_of_this_process
+
+    @property
+    def is_of_this_process(self) -> bool:
+        return self._pid == os.getpid()
+
+    @property
+    def is_empty(self) -> bool:
+        with fork_safety.none_meanwhile():  # ``hold`` may be half way
+            return not self._waiting
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the end of the handler has nothing to store or to tell."""
+        return self.is_empty and not (self.undone or self.earlier_fence or self.is_in_doubt)
+
+    def _finish(self, submits: Iterable[Submit], state: SubmitState) -> list[Submit]:
+        """Gives submits their final state. Returns those that had none yet."""
+        with fork_safety.none_meanwhile():
+            changed = [each for each in submits if each.state in (SubmitState.HELD, SubmitState.UNKNOWN)]
+            for each in changed:
+                each.state = state
+                if self._waiting.pop(each, False) is None:
+                    self._tasks -= each.tasks
+                    self._size -= each.size
+                if each.note is not None:
+                    self._stale_notes.append(each.note)
+        return changed
+
+    def _in_state(self, state: SubmitState) -> list[Submit]:
+        with fork_safety.none_meanwhile():
+            return [each for each in self._waiting if each.state is state]
+
+    # --- submitting -------------------------------------------------------------------------------------------
+
+    def route(self, client: OwnedStore) -> SubmitRoute:
+        has_marks = client.has_marks
+        # A client that has only addresses does not know its cluster. It may be ours.
+        is_elsewhere = client.cluster_id not in ("", self._home)
+        is_noted = (has_marks and client.cluster_id == self._home) or (self.needs_keys and not is_elsewhere)
+        is_held = is_noted or self._attempt.holding is not Holding.NOTED
+        return SubmitRoute(self, is_held, needs_keys=self.needs_keys or not (has_marks and is_held))
+
+    def keys_of(self, client: OwnedStore, handler: str, bodies: Sequence[bytes]) -> tuple[list[str], Numbers]:
+        """Returns keys that are the same in each attempt, if the arguments are the same."""
+        keys, numbered = [], []
+        # Several clusters may submit to that of ``client``, and they have tasks with the same ids.
+        ours = self.task.id_text if client.cluster_id == self._home else f"{self._home}/{self.task.id_text}"
+        with fork_safety.none_meanwhile():
+            for body in bodies:
+                digest = digest_of(handler, body)
+                # Equal tasks are counted, so that each of them is one of its own.
+                numbers = self._free_numbers.setdefault(digest, [1])
+                number = heappop(numbers)
+                if not numbers:
+                    numbers.append(number + 1)
+                numbered.append((numbers, number))
+                keys.append(f"{ours}/{digest}/{number}")
+        return keys, numbered
+
+    def ids_of(
+        self,
+        client: OwnedStore,
+        queue: str,
+        handler: str,
+        bodies: Sequence[bytes],
+        take: Callable[[int], Ids],
+    ) -> Ids:
+        """Returns the ids of held tasks without a key. ``take`` makes new ones."""
+        if not client.has_marks:
+            return take(len(bodies))
+        with self._writing:
+            return self._early_tasks(client).ids_of(queue, handler, bodies, take)
+
+    def _early_tasks(self, client: OwnedStore) -> EarlyTasks:
+        if (cluster := _cluster_of(client)) not in self._early:
+            home = "" if client.cluster_id == self._home else self._home
+            self._early[cluster] = EarlyTasks(client, self.task, home)
+        return self._early[cluster]
+
+    def join_transactions(self, submit: Submit) -> None:
+        """Makes a new submit a part of the transactions that are open where it is made."""
+        with fork_safety.none_meanwhile():
+            submit.order = next(_order)  # again, so that the lists are in this order also with threads
+            for each in list(self.transactions):
+                if each.takes_submit():
+                    each.submits.append(submit)
+
+    def known(self, submits: Sequence[Submit]) -> int | None:
+        """Returns how many of these tasks had been submitted before with the same keys; None if the log cannot
+        tell. Raises KeyConflict. The tasks are stored later, when an error would come too late."""
+        client, batches = submits[0].client, [batch for batch in batches_of(submits) if batch.keys]
+        if not batches:
+            return 0
+        here = known_keys(batches, self._with_key)
+        there: set[TaskId] | None = None
+        if client.has_marks:
+            try:
+                there = client.with_log(lambda log: log.known(batches) if isinstance(log, KeyedLog) else None)
+            except LogUnusable as error:
+                raise SubmitFailed(f"nothing was stored: {error}") from error
+        for each in submits:
+            for batch in each.batches:
+                for at, key in enumerate(batch.ids.keys if batch.keys else ()):
+                    if self._with_key(key) is None:
+                        self._by_key[key] = each, batch.part(at, 1)
+        if there is None:
+            return None
+        self._existing |= there
+        return len(there | here)
+
+    def _with_key(self, key: bytes) -> TaskBatch | None:
+        found = self._by_key.get(key)
+        return None if found is None or found[0].is_given_back else found[1]
+
+    def hold(self, submits: Sequence[Submit]) -> bool:
+        """Holds submits of one client, all or none. Returns False if the handler has ended meanwhile: then the
+        caller must store them. Raises SubmitFailed or UnknownSubmit."""
+        tasks, size = sum(each.tasks for each in submits), sum(each.size for each in submits)
+        with self._writing:
+            if not self.is_open:
+                return False
+            if self._tasks + tasks > TOGETHER_MAX or self._size + size > BYTES_MAX:
+                _log.info("%s submits too much to hold it back, so some of it starts now", self.task.handler)
+                self._store_early(self._in_state(SubmitState.HELD))
+            if self._lost_commit is None:  # otherwise the notes could have a transaction and its repetition
+                self._write_notes(submits)
+            with fork_safety.none_meanwhile():
+                if self._attempt.phase is not Phase.RUNNING:
+                    return False
+                self._waiting.update(dict.fromkeys(submits))
+                self._tasks, self._size = self._tasks + tasks, self._size + size
+                self._index(submits)
+        self._warn_if_late()
+        return True
+
+    def _warn_if_late(self) -> None:
+        now_s = time.monotonic()
+        if not self._late_s:
+            self._late_s = now_s + _LATE_S
+        elif now_s > self._late_s:
+            self._late_s = math.inf
+            _log.warning(
+                "%s has been submitting tasks for more than %d s. They start only when it has returned, and never "
+                "if it raises. To start them at once, submit them with options(submit_now=True)",
+                self.task.handler,
+                _LATE_S,
+            )
+
+    def give_back(self, submits: Sequence[Submit]) -> None:
+        """Call this if submits have failed or were undone.
+
+        The handler may repeat them. Then they need the same keys and ids as in another attempt, in which nothing
+        failed. That also keeps those from running twice which were stored already."""
+        with fork_safety.none_meanwhile():
+            for each in submits:
+                if each.is_given_back:
+                    continue
+                each.is_given_back = True
+                for numbers, number in each.numbers:
+                    heappush(numbers, number)
+                if (early := self._early.get(_cluster_of(each.client))) is not None:
+                    early.give_back(each.batches)
+
+    # --- notes ------------------------------------------------------------------------------------------------
+
+    def _lacking_notes(self, submits: Iterable[Submit]) -> list[Submit]:
+        if self._attempt.holding is not Holding.NOTED:
+            return []
+        return [each for each in submits if each.note is None and each.client.has_marks]
+
+    def _write_notes(self, submits: Iterable[Submit]) -> None:
+        """Notes those of ``submits`` that need it, and erases stale notes, all or none."""
+        new, stale = self._lacking_notes(submits), list(self._stale_notes)
+        if not new and not stale:
+            return
+        notes = [note_of(self.task, number, ()) for number in stale]
+        for each in new:
+            each.note = self._notes
+            self._notes += 1
+            notes.append(note_of(self.task, each.note, each.batches))
+        if new:
+            self._noting = new[0].client
+        assert self._noting is not None, "a stale note was written before"
+        try:
+            self._noting.with_log(lambda log: cast(ResultLog, log).keep_results(notes))
+        except (Unsent, UnknownAppend, LogUnusable, SubmitFailed) as error:
+            for each in new:
+                each.note = None
+            if not isinstance(error, UnknownAppend):
+                self._notes -= len(new)
+                raise SubmitFailed(f"nothing was stored: {error}") from error
+            self._stale_notes += range(self._notes - len(new), self._notes)
+            ids = ids_of(task_id for batch in batches_of(new) for task_id in batch.ids)
+            raise UnknownSubmit(f"the tasks may or may not exist: {error}", ids) from error
+        del self._stale_notes[: len(stale)]
+
+    @property
+    def has_stale_notes(self) -> bool:
+        """Whether the log's notes differ from what is held."""
+        return bool(self._stale_notes or self._lacking_notes(self._in_state(SubmitState.HELD)))
+
+    def update_notes(self) -> None:
+        """Makes the notes say what is held. Call it before the effect is committed. Raises as ``hold``."""
+        with self._writing:
+            self._write_notes(self._in_state(SubmitState.HELD))
+
+    # --- the handler asks about a task ------------------------------------------------------------------------
+
+    def _index(self, submits: Iterable[Submit]) -> None:
+        for each in submits if self._by_id is not None else ():
+            for batch in each.batches:
+                cast(dict[TaskId, Submit], self._by_id).update(dict.fromkeys(batch.ids, each))
+
+    def holding(self, task_id: TaskId) -> Submit | None:
+        """Returns the submit with this task, if the cluster may not know the task yet."""
+        with fork_safety.none_meanwhile():
+            if self._by_id is None:
+                self._by_id = {}
+                self._index([*self._in_outbox, *self._waiting])
+            found = self._by_id.get(task_id)
+        if found in self._in_outbox:
+            return found
+        if found is None or found.state is not SubmitState.HELD or task_id in self._existing:
+            return None
+        return None if task_id in self._early.get(_cluster_of(found.client), ()) else found
+
+    def make_exist(self, task_id: TaskId) -> None:
+        """Stores a held task, because the handler asks about it. The others are stored with it, because it may
+        need them. But a transaction keeps its submits, unless this task is one of them."""
+        with self._writing:
+            if (asked := self.holding(task_id)) is None:
+                return
+            if self._in_outbox:  # the nodes store them again, and each runs once
+                next(iter(self._in_outbox)).client.put_owned(batches_of(self._in_outbox), None, self.task)
+                self._in_outbox.clear()
+            if asked.state is not SubmitState.HELD:
+                return
+            with fork_safety.none_meanwhile():
+                open_ones = {each for transaction in self.transactions for each in transaction.submits}
+            held = self._in_state(SubmitState.HELD)
+            self._store_early(
+                held if asked in open_ones else [each for each in held if each not in open_ones]
+            )
+
+    def _store_early(self, submits: Sequence[Submit]) -> None:
+        for some in _by_cluster(submits):
+            client = some[0].client
+            if client.has_marks:
+                self._early_tasks(client).store(batches_of(some))
+            else:
+                client.put_owned(batches_of(some), None, self.task)
+            self._finish(some, SubmitState.STORED)
+        with suppress(
+            SubmitFailed, UnknownSubmit
+        ):  # a stale note stores the same ids again, and each runs once
+            self._write_notes(())
+
+    # --- transactions -----------------------------------------------------------------------------------------
+
+    def release(self, transaction: Transaction) -> None:
+        """The transaction has ended without an effect, and without a rollback. Its submits stay."""
+        with fork_safety.none_meanwhile():
+            transaction.submits, transaction.has_written = [], False
+
+    def roll_back(self, transaction: Transaction, savepoint: int | None = None) -> None:
+        """Drops the submits of a transaction, or those since a savepoint."""
+        with fork_safety.none_meanwhile():
+            undone = _pop_after(transaction.submits, -1 if savepoint is None else savepoint)
+            if savepoint is None:
+                if (
+                    undone and not transaction.has_written
+                ):  # it has read something for another one, which decides
+                    others = self._of_writers(but=transaction)
+                    undone = [each for each in undone if each not in others]
+                transaction.has_written = False
+            self._undo([each for each in undone if each.state is not SubmitState.UNKNOWN])
+
+    def _of_writers(self, but: Transaction) -> set[Submit]:
+        writers = [each for each in self.transactions if each.has_written and each is not but]
+        return {submit for each in writers for submit in each.submits}
+
+    def _undo(self, submits: Sequence[Submit]) -> None:
+        if not submits:
+            return
+        undone, first = set(submits), min(each.order for each in submits)
+        for (
+            each
+        ) in self.transactions:  # only the ends of the lists, because there may be a savepoint for each row
+            each.submits += [submit for submit in _pop_after(each.submits, first - 1) if submit not in undone]
+        self.undone += _counted(self._finish(submits, SubmitState.DROPPED))
+        self.give_back(submits)
+
+    def committing(self, transaction: Transaction) -> list[Submit]:
+        """Call it when the effect's mark is inserted, and not yet committed. Returns the submits that count as a
+        part of the effect: all but those of other transactions that write."""
+        with fork_safety.none_meanwhile():
+            self._resolve(has_committed=False)  # otherwise the mark would have been there
+            others = self._of_writers(but=transaction) - set(transaction.submits)
+            return [each for each in self._in_state(SubmitState.HELD) if each not in others]
+
+    def committed(self, submits: Sequence[Submit], in_outbox: Sequence[Submit]) -> None:
+        """The effect is committed. ``submits``: as ``committing`` has returned them."""
+        with fork_safety.none_meanwhile():
+            self.took_effect = True
+            safe = set(submits)
+            for each in self.transactions:
+                each.submits = [submit for submit in each.submits if submit not in safe]
+            self._in_outbox.update(dict.fromkeys(in_outbox))
+            for submit in in_outbox:
+                submit.note = None  # it need not be erased, because it has the same keys
+            self._finish(in_outbox, SubmitState.STORED)
+
+    def commit_lost(self, transaction: Transaction, submits: Sequence[Submit]) -> None:
+        """Nobody knows whether the effect was committed. ``submits``: as ``committing`` has returned them."""
+        with fork_safety.none_meanwhile():
+            self._lost_commit = list(transaction.submits)
+            for each in submits:
+                if each.state is SubmitState.HELD:
+                    each.state = SubmitState.UNKNOWN
+
+    def withdraw(self, submits: Sequence[Submit]) -> None:
+        """A block has raised after it had handed over these submits for a commit. They stay if that has worked."""
+        with fork_safety.none_meanwhile():
+            if self._lost_commit is not None:
+                self._lost_commit += [each for each in submits if each.state is SubmitState.UNKNOWN]
+            if not self.took_effect:
+                self._undo([each for each in submits if each.state is SubmitState.HELD])
+
+    def _resolve(self, has_committed: bool) -> None:
+        if (lost := self._lost_commit) is not None:
+            self._lost_commit = None
+            unknown = self._in_state(SubmitState.UNKNOWN)
+            for each in unknown:
+                each.state = SubmitState.HELD
+            if has_committed:
+                self.committed(unknown, ())
+            else:
+                self._undo(lost)
+
+    def committed_before(self, fence: int) -> None:
+        """The effect's mark was there already, with this fence. So what the handler has done since is a
+        repetition."""
+        with fork_safety.none_meanwhile():
+            if self.took_effect:
+                return
+            self._undo(self._in_state(SubmitState.HELD))
+            self._resolve(has_committed=fence == self.task.fence)
+            if not self.took_effect:
+                self._undo(self._in_state(SubmitState.HELD))
+                self.earlier_fence = fence
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether only the check can tell if some submits must exist."""
+        return bool(self._lost_commit)
+
+    # --- the end of the handler -------------------------------------------------------------------------------
+
+    def store(self) -> None:
+        """The handler has returned. Raises AlreadyExecuted if another attempt has stored its submits."""
+        with self._writing:
+            with fork_safety.none_meanwhile():
+                submits = list(self._waiting)
+            # Our own log comes last, because only its mark keeps the handler from running again.
+            for some in sorted(_by_cluster(submits), key=lambda some: self._is_home(some[0].client)):
+                client, batches = some[0].client, batches_of(some)
+                is_home = self._is_home(client)
+                if (early := self._early.get(_cluster_of(client))) is not None:
+                    batches = early.not_stored(batches)
+                notes = ids_of(note_id(self.task.id, self.task.fence, at) for at in range(self._notes))
+                home = "" if is_home else self._home
+                mark = mark_of(self.task.id, self.task.handler, home, notes if is_home else NO_IDS)
+                # If the mark stands in another cluster, the worker of an earlier attempt has died before it stored
+                # the rest here.
+                if not client.put_owned(batches, mark, self.task if is_home else None) and is_home:
+                    raise AlreadyExecuted(
+                        f"task {self.task.id_text} has returned before, and what it submitted is stored"
+                    )
+                self._finish(some, SubmitState.STORED)
+
+    def _is_home(self, client: OwnedStore) -> bool:
+        return self._attempt.host is not None and self._attempt.host.results.is_home(client)
+
+    def fail(self) -> Counter[str]:
+        """The handler has raised. Returns how many tasks of each handler were dropped."""
+        with self._writing:
+            held = self._in_state(SubmitState.HELD)
+            self._store_early(held if self.took_effect else outliving(held))
+            return _counted(self._finish(held, SubmitState.DROPPED))
+
+
+class SubmitRoute(NamedTuple):
+    """What happens with the tasks that a client submits here."""
+
+    owned: OwnedTasks | None = None
+    is_held: bool = False
+    """Whether ``owned`` holds them. If not, they are stored at once."""
+    needs_keys: bool = False
+    """Whether they need keys from ``owned``."""
+    is_dropped: bool = False
+    """Whether they are a late part of a handler or block that has raised."""
+
+
+def owned_by(task: CurrentTask) -> OwnedTasks:
+    attempt = attempt_of(task)
+    if attempt.owned is None:
+        made = OwnedTasks(task)
+        with fork_safety.none_meanwhile():
+            attempt.owned = attempt.owned or made
+    return cast(OwnedTasks, attempt.owned)
+
+
+def owned_here() -> OwnedTasks | None:
+    """Returns the submits of the handler that runs here, if there is an object for them already."""
+    task = running_task()
+    owned: OwnedTasks | None = None if task is None else attempt_of(task).owned
+    return owned if owned is not None and owned.is_open else None
+
+
+def route_here(client: OwnedStore) -> SubmitRoute:
+    task = running_task()
+    if task is None or (attempt := attempt_of(task)).holding is Holding.NONE:
+        return SubmitRoute()
+    if attempt.phase is Phase.RUNNING:
+        owned = owned_by(task)
+        return owned.route(client) if owned.is_open else SubmitRoute()
+    call = inherited.pool_call.get()
+    return SubmitRoute(is_dropped=attempt.has_raised and call is not None and call.task is task)
+
+
+def end_owning(task: CurrentTask) -> None:
+    """Call it when the handler of ``task`` has raised, and before middleware learns that. Middleware may submit a
+    task that tells of the error, which is stored at once."""
+    if (attempt := attempt_of(task)).phase is Phase.RUNNING:
+        attempt.phase = Phase.RAISED
+        attempt.has_raised = attempt.owned is None or not attempt.owned.took_effect
+
+
+def drop_late(submits: Sequence[Submit]) -> None:
+    _log.warning(
+        "dropped %s that a pool submitted after its handler or block had raised", named(_counted(submits))
+    )
+
+
+def named(tasks: Counter[str]) -> str:
+    """Returns a text such as "3 tasks (shop.pack, shop.mail)"."""
+    names = [name for name, _ in tasks.most_common(_NAMES_MAX)] + ["…"] * (len(tasks) > _NAMES_MAX)
+    return f"{tasks.total()} task{'s' * (tasks.total() != 1)} ({', '.join(names)})"
+
+
+def _pop_after(submits: list[Submit], order: int) -> list[Submit]:
+    at = bisect_right(submits, order, key=lambda each: each.order)
+    popped = submits[at:]
+    del submits[at:]
+    return popped
+
+
+def _counted(submits: Iterable[Submit]) -> Counter[str]:
+    found: Counter[str] = Counter()
+    for batch in batches_of(submits):
+        found[batch.handler] += len(batch)
+    return found
+
+
+def _cluster_of(client: OwnedStore) -> object:
+    """A client that has only addresses does not know its cluster, and stands for it."""
+    return client.cluster_id or id(client)
+
+
+def _by_cluster(submits: Iterable[Submit]) -> list[list[Submit]]:
+    found: dict[object, list[Submit]] = {}
+    for each in submits:
+        found.setdefault(_cluster_of(each.client), []).append(each)
+    return list(found.values())

@@ -1,0 +1,75 @@
+"""`oncekeeper logs` shows what nodes write, while they write it."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.cli import logs
+from oncekeeper.cli.dev import data_directory
+from oncekeeper.cli.logs import Printer, TailedLog, merged
+from oncekeeper.cli.output import CliError
+from oncekeeper.node.cluster.directory import create
+
+
+def line(second: int, text: str) -> str:
+    return json.dumps({"time": f"2026-01-01T10:00:{second:02}.000Z", "message": text}) + "\n"
+
+
+def messages(*files: TailedLog) -> list[str]:
+    return [each["message"] for each in merged(files)]
+
+
+def test_lines_of_several_nodes_are_in_the_order_of_their_times(tmp_path: Path) -> None:
+    one, two = tmp_path / "one", tmp_path / "two"
+    one.write_text(line(1, "a") + "Segmentation fault\n" + line(4, "d"))
+    two.write_text(line(2, "b") + line(3, "c"))
+    assert messages(TailedLog(one), TailedLog(two)) == ["a", "Segmentation fault", "b", "c", "d"]
+
+
+def test_half_a_line_is_shown_when_it_is_whole_and_an_emptied_file_is_read_again(tmp_path: Path) -> None:
+    path = tmp_path / "node.log"
+    file = TailedLog(path)
+    assert messages(file) == []
+    with path.open("w") as out:
+        out.write(line(1, "whole") + line(2, "later")[:20])
+        out.flush()
+        assert messages(file) == ["whole"]
+        out.write(line(2, "later")[20:])
+        out.flush()
+        assert messages(file) == ["later"]
+    os.truncate(path, 0)
+    with path.open("a") as out:
+        out.write(line(3, "new"))
+    assert messages(file) == ["new"]
+
+
+def test_only_the_end_of_a_large_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "node.log"
+    path.write_text("".join(line(1, f"m{n}") for n in range(100)))
+    monkeypatch.setattr(logs, "EARLIER_BYTES_MAX", len(line(1, "m99")) * 3 - 5)
+    assert messages(TailedLog(path)) == ["m98", "m99"]
+
+
+def test_brackets_and_errors_are_shown_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
+    about = {"task": "7", "handler": "shop.mail", "level": "warning", "exception": "Traceback\nValueError"}
+    Printer(names_nodes=False).show({"message": "[red]is no colour[/red]", **about})
+    assert capsys.readouterr().out == "shop.mail 7 [red]is no colour[/red]\n    Traceback\n    ValueError\n"
+
+
+def test_dev_does_not_touch_the_data_of_a_cluster(tmp_path: Path) -> None:
+    create(tmp_path / "data", nodes=1, app="mini:app", app_dir=tmp_path, tls=False, http_tls=False)
+    with (
+        pytest.raises(CliError, match="has the tasks of a cluster"),
+        data_directory(tmp_path / "data", "m:a", tmp_path),
+    ):
+        pass
+    assert (tmp_path / "data" / "cluster.json").exists()
+
+
+def test_a_line_about_a_task_without_a_handler_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    Printer(names_nodes=False).show({"task": "k17", "message": "is dead"})
+    assert capsys.readouterr().out == "k17 is dead\n"

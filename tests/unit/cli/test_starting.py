@@ -1,0 +1,159 @@
+"""Commands that start a cluster do not take a node that was removed for one that cannot start."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.cli import starting
+from oncekeeper.cli.clusters import refuse_elsewhere
+from oncekeeper.cli.foreground import Foreground
+from oncekeeper.cli.output import CliError
+from oncekeeper.cli.preparing import prepare
+from oncekeeper.cli.starting import RestartWatch, SupervisorLog, check_restart
+from oncekeeper.node.cluster.config import ConfigError
+from oncekeeper.node.cluster.directory import ClusterDirectory, create, keep_members, open_cluster
+from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.node.cluster.locks import hold_lock
+from oncekeeper.node.cluster.roster import members_of, peers_of
+from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, Event
+from oncekeeper.raft.members import LEAVE, Member, Members
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> ClusterDirectory:
+    return create(tmp_path / "data", nodes=3, app="shop:app", app_dir=tmp_path)
+
+
+@pytest.fixture
+def supervisor() -> Iterator[subprocess.Popen[bytes]]:
+    """A process that lives."""
+    with subprocess.Popen(["sleep", "60"]) as process:
+        yield process
+        process.kill()
+
+
+def take_vote(cluster: ClusterDirectory, *names: str) -> None:
+    """Writes what the nodes write when these ones have lost their votes, and still end their work."""
+    rows = members_of(cluster.peers).all
+    left = [
+        Member(row.name, 0, row.raft, row.http, row.wake, votes=False, wish=LEAVE)
+        if row.name in names
+        else row
+        for row in rows
+    ]
+    keep_members(cluster.dir, 5, peers_of(Members(tuple(left))))
+
+
+def ends(cluster: ClusterDirectory, process: subprocess.Popen[bytes], node: str) -> None:
+    event = {"event": "exited", "node": node, "supervisor": process.pid, "exit_code": EXIT_BAD_CONFIG}
+    with (cluster.dir / "supervisor.log").open("a") as file:
+        file.write(json.dumps(event) + "\n")
+
+
+def test_a_cluster_starts_while_one_of_its_nodes_is_being_removed(
+    cluster: ClusterDirectory, supervisor: subprocess.Popen[bytes]
+) -> None:
+    watched = SupervisorLog(cluster)
+    take_vote(cluster, "n2")
+    ends(cluster, supervisor, "n2")
+    watched.refuse_failures(supervisor)
+    assert open_cluster(cluster.dir).staying == ("n1", "n3")
+    ends(cluster, supervisor, "n3")
+    with pytest.raises(CliError, match="n3 cannot be started"):
+        watched.refuse_failures(supervisor)
+
+
+def test_a_cluster_in_the_foreground_goes_on_when_one_of_its_nodes_was_removed(
+    cluster: ClusterDirectory,
+) -> None:
+    shown = Foreground(cluster, restart=True, console=False, as_json=True)
+    take_vote(cluster, "n2")
+    shown._on_event(Event("exited", "n2", 7, EXIT_BAD_CONFIG))
+    assert shown._failure == ""
+    shown._on_event(Event("exited", "n3", 8, EXIT_BAD_CONFIG))
+    assert shown._failure.startswith("n3 cannot be started")
+
+
+def test_one_node_that_cannot_start_does_not_stop_the_others(
+    cluster: ClusterDirectory, supervisor: subprocess.Popen[bytes], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A service manager would start and stop all of them for ever."""
+    shown = Foreground(cluster, restart=True, console=False, as_json=False)
+    watched = SupervisorLog(cluster)
+    shown._on_event(Event("exited", "n2", 7, EXIT_BAD_CONFIG))
+    ends(cluster, supervisor, "n2")
+    watched.refuse_failures(supervisor)
+    assert (shown._failure, watched.hopeless) == ("", {"n2"})
+    assert capsys.readouterr().err.count("The other nodes go on") == 2
+    shown._on_event(Event("exited", "n3", 8, EXIT_BAD_CONFIG))
+    ends(cluster, supervisor, "n3")
+    assert shown._failure.startswith("n3 cannot be started")
+    with pytest.raises(CliError, match="n3 cannot be started"):
+        watched.refuse_failures(supervisor)
+
+
+def test_a_restarted_node_that_its_supervisor_leaves_down_is_started(
+    cluster: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(cluster: ClusterDirectory, node: str) -> subprocess.Popen[bytes]:
+        started.append(node)
+        process = subprocess.Popen(["false"])
+        process.wait()
+        return process
+
+    started: list[str] = []
+    monkeypatch.setattr(starting, "start_node", start)
+    watch = RestartWatch(cluster, ("n1", "n2"))
+    with hold_lock(cluster.node_lock("n1"), "n1"):
+        watch.look()
+        assert started == []
+        monkeypatch.setattr(starting, "DOWN_S", 0.0)
+        watch.look()
+        assert started == ["n2"]
+        with pytest.raises(CliError, match="n2 ended with 1"):
+            watch.look()
+
+
+def test_a_machine_that_has_lost_its_only_node_is_told_how_to_get_another(tmp_path: Path) -> None:
+    cluster = create(tmp_path / "data", hosts=("10.0.0.1", "10.0.0.2"), app="shop:app", app_dir=tmp_path)
+    shutil.rmtree(cluster.node_dir("n1"))
+    with pytest.raises(ClusterError, match=r"files of this machine's node are gone.*cluster invite"):
+        check_restart(cluster)
+
+
+def test_a_node_that_has_lost_its_files_does_not_keep_the_others_down(
+    cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: None)
+    shutil.rmtree(cluster.node_dir("n1"))
+    prepared = prepare(cluster.dir, app=None, app_dir=None, log={})
+    assert (prepared.staying, prepared.lost, prepared.has_other_machines) == (("n2", "n3"), ("n1",), False)
+    assert "n1 cannot start. Then: oncekeeper node replace n1" in capsys.readouterr().err
+    with pytest.raises(CliError, match="is gone, so n1 cannot start"):
+        refuse_elsewhere(cluster, "n1")
+
+
+def test_a_machine_whose_only_node_was_removed_starts_nothing(cluster: ClusterDirectory) -> None:
+    take_vote(cluster, "n1", "n2", "n3")
+    with pytest.raises(ClusterError, match="was removed from the cluster"):
+        prepare(cluster.dir, app=None, app_dir=None, log={})
+
+
+def test_settings_that_a_node_would_refuse_are_refused_before_a_cluster_is_made_or_started(
+    cluster: ClusterDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: None)
+    file = cluster.config_path("n2")
+    file.write_text(file.read_text().replace("format = 1", "format = 2"))
+    with pytest.raises(ConfigError, match=r"n2.*: format=2 is newer than format=1"):
+        prepare(cluster.dir, app=None, app_dir=None, log={})
+    monkeypatch.setenv("ONCEKEEPER_FENCE_MARGIN_MS", "4000")
+    with pytest.raises(ConfigError, match="fence_margin_ms=4000 must be below session_timeout_ms=4000"):
+        prepare(tmp_path / "new", app="shop:app", app_dir=tmp_path, log={})
+    assert not (tmp_path / "new").exists()

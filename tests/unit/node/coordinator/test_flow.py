@@ -1,0 +1,383 @@
+"""How much a node takes."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+
+import msgspec
+import pytest
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.fair_queues import PRIORITY_MS, FairQueues
+from oncekeeper.node.coordinator.in_flight import Working
+from oncekeeper.node.coordinator.lanes import Lane, Lanes
+from oncekeeper.node.coordinator.learned_classes import (
+    AGAIN_MS,
+    LONG,
+    SHORT,
+    SURE_TASKS,
+    UNKNOWN,
+    LearnedClasses,
+)
+from oncekeeper.node.coordinator.limit_gate import LimitGate
+from oncekeeper.node.coordinator.messages import CoordinatorSettings, MoreToRead
+from oncekeeper.node.coordinator.settlements import make_work
+from oncekeeper.node.coordinator.slices import MOVES, State, TaskSlice, WrongMove
+from oncekeeper.raft.ledger.commands import Claim, PutClass
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.queues import KINDS
+from oncekeeper.raft.ledger.state import HandlerClass
+from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import COMPUTING_AHEAD, Ended, Mode, Part, Report
+from tests.support.coordinated import World, handler
+
+
+def piece(queue: str, count: int, handler: str = "app.work", partition: int = 0) -> TaskSlice:
+    batch = TaskBatch(queue=queue, handler=handler, ids=Ids(((1, count),)), bodies=(b"{}",) * count)
+    return TaskSlice(partition, 1, 0, batch, 0, count)
+
+
+def lane(slots: int = 4) -> Lane:
+    return Lane(slots, CoordinatorSettings("n", 100, 400, 10_000), LearnedClasses())
+
+
+def test_a_slow_handler_is_claimed_for_the_free_slots_and_a_small_prefetch_only() -> None:
+    one = lane(slots=4)
+    one.handler("app.work").finished(1, now_ms=1_000)
+    assert one.room("app.work", rerun=False, now_ms=2_000) == 5
+    one.handler("app.work").outstanding = 5
+    assert one.room("app.work", rerun=False, now_ms=2_000) == 0
+
+
+def test_a_quick_handler_is_claimed_for_twice_what_was_finished_in_the_horizon() -> None:
+    one = lane(slots=1)
+    for now_ms in range(10_000, 11_000):
+        one.handler("app.work").finished(10, now_ms)  # 10 a millisecond
+    assert one.room("app.work", rerun=False, now_ms=11_000) == pytest.approx(2 * 10 * 100, rel=0.03)
+    assert one.room("app.work", rerun=True, now_ms=11_000) == pytest.approx(2 * 10 * 400, rel=0.03)
+
+
+def test_the_claim_doubles_each_round_while_the_workers_keep_up() -> None:
+    one = Lane(1, CoordinatorSettings("n", claim_max=100_000), LearnedClasses())
+    claims = []
+    for turn in range(12):
+        claims.append(one.room("app.work", rerun=False, now_ms=1_000 + 3 * turn))
+        one.handler("app.work").finished(claims[-1], now_ms=1_002 + 3 * turn)
+    assert claims[0] == 2
+    assert claims[-1] > 1_000
+
+
+def test_what_holds_the_workers_back_holds_the_claims_back() -> None:
+    """Sixteen threads behind one lock: 700 tasks a second, whatever the threads' number says."""
+    one = lane(slots=16)
+    for turn in range(1_000):
+        if turn % 10 == 0:
+            one.handler("app.work").finished(7, now_ms=5_000 + turn)
+    assert one.room("app.work", rerun=False, now_ms=6_000) == pytest.approx(2 * 0.7 * 100, rel=0.15)
+
+
+def test_claims_are_bounded_however_quick_the_handler() -> None:
+    one = lane(slots=16)
+    one.handler("app.work").finished(10_000_000, now_ms=5)
+    assert one.room("app.work", rerun=True, now_ms=5) == 10_000
+
+
+def test_a_handler_that_rests_is_claimed_carefully_again() -> None:
+    one = lane(slots=2)
+    one.handler("app.work").finished(100_000, now_ms=1_000)
+    assert one.room("app.work", rerun=False, now_ms=3_000) == 3
+
+
+def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handler() -> None:
+    lanes = Lanes(CoordinatorSettings("n1"))
+    letters, parcels = (
+        msgspec.structs.replace(handler(name), kind="pulled", length="long")
+        for name in ("app.letter", "app.parcel")
+    )
+    # No program asks for parcels.
+    lanes.size({letters.lane: 4})
+    lanes.know({letters.name: letters, parcels.name: parcels})
+    for name in (parcels.name, letters.name):
+        lanes.push(piece("post", 50, name), now_ms=0)
+    taken = Counter[str]()
+    for each in lanes.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0):
+        lanes.claimed(each)
+        taken[each.batch.handler] += each.count
+    assert taken[letters.name] >= 3
+
+
+def waiting(*pieces: TaskSlice) -> FairQueues:
+    queues = FairQueues()
+    for each in pieces:
+        queues.push(each, each.batch.handler, now_ms=0)
+    return queues
+
+
+def drained(queues: FairQueues, count: int = 1_000_000, paused: str = "") -> list[TaskSlice]:
+    taken = []
+    while (line := queues.next_line({paused}, ())) is not None:
+        taken.append(queues.take(line, count, 1.0))
+    return taken
+
+
+def test_queues_take_turns_so_that_a_deep_one_does_not_starve_another() -> None:
+    queues = waiting(*(piece("deep", 10) for _ in range(3)), piece("shallow", 1))
+    assert [each.batch.queue for each in drained(queues)] == ["deep", "shallow", "deep", "deep"]
+
+
+def test_queues_share_the_time_of_the_workers_by_their_weights() -> None:
+    """Of three queues that are never empty, one has tasks that take ten times as long, and one the weight 3."""
+    queues = waiting(*(piece(queue, 10_000, queue) for queue in ("quick", "slow", "heavy")))
+    time_us = Counter[str]()
+    while sum(time_us.values()) < 5_000:
+        line = queues.next_line((), ())
+        assert line is not None
+        cost = 10 if line.handler == "slow" else 1
+        taken = queues.take(line, 1, cost, weight=3 if line.handler == "heavy" else 1)
+        time_us[taken.batch.queue] += cost
+    assert time_us == pytest.approx({"quick": 1_000, "slow": 1_000, "heavy": 3_000}, abs=10)
+
+
+def test_a_queue_that_was_empty_gets_its_share_from_now_on_and_not_what_it_missed() -> None:
+    queues = waiting(piece("always", 100))
+    for _ in range(50):
+        line = queues.next_line((), ())
+        assert line is not None
+        queues.take(line, 1, cost=1)
+    queues.push(piece("late", 50), "app.work", now_ms=0)
+    order = [each.batch.queue for each in drained(queues, count=1)][:20]
+    assert order.count("late") == 10
+
+
+def test_a_paused_queue_waits_and_the_others_go_on() -> None:
+    queues = waiting(piece("paused", 2), piece("open", 3))
+    assert [each.batch.queue for each in drained(queues, paused="paused")] == ["open"]
+    assert (queues.tasks(), queues.tasks(but={"paused"})) == (2, 0)
+
+
+def test_a_piece_that_is_taken_in_part_leaves_its_rest_in_front() -> None:
+    queues = waiting(piece("q", 10), piece("q", 1, partition=1))
+    assert [each.ids for each in drained(queues, count=4)] == [
+        Ids(((1, 4),)), Ids(((5, 4),)), Ids(((9, 2),)), Ids(((1, 1),)),
+    ]  # fmt: skip
+
+
+def test_a_high_priority_goes_first_but_a_low_one_does_not_wait_for_ever() -> None:
+    queues = FairQueues()
+    queues.push(piece("q", 1, "low"), "low", now_ms=0, priority=0)
+    for now_ms in range(0, 60_000, 1_000):
+        queues.push(piece("q", 1, "high"), "high", now_ms, priority=2)
+    order = [each.batch.handler for each in drained(queues)]
+    assert order.index("low") == 2 * PRIORITY_MS // 1_000  # those that came later wait for it
+
+
+def test_a_handler_that_may_not_be_claimed_does_not_hold_up_the_others_of_its_queue() -> None:
+    queues = waiting(piece("q", 5, "long"), piece("q", 1, "short"))
+    line = queues.next_line((), {("q", "long")})
+    assert line is not None
+    assert line.handler == "short"
+
+
+def test_what_belongs_to_partitions_given_up_is_dropped() -> None:
+    one = lane()
+    for part in (piece("q", 10, partition=1), piece("q", 5, partition=2)):
+        one.waiting.push(part, "app.work", now_ms=0)
+    one.waiting.take_out(lambda each: each.partition == 1)
+    assert one.waiting.tasks() == 5
+
+
+def lane_of(slots: int, ahead: int = 0, **lengths: str) -> Lane:
+    """A lane whose handlers have these lengths; "" if nobody has measured the handler yet."""
+    learned = LearnedClasses()
+    learned.handlers = dict.fromkeys(lengths, handler("any", "hold", 0))
+    learned.known = {name: HandlerClass("io", length) for name, length in lengths.items() if length}
+    return Lane(slots, CoordinatorSettings("n", claim_max=10_000), learned, ahead)
+
+
+def claimed(one: Lane, name: str) -> int:
+    """How many tasks of a handler a lane claims, one after the other."""
+    before = one.handler(name).outstanding
+    while (room := one.room(name, rerun=False, now_ms=0)) > 0:
+        one.handler(name).outstanding += room
+    return one.handler(name).outstanding - before
+
+
+def test_long_tasks_never_take_the_last_slots_and_never_wait_behind_each_other() -> None:
+    one = lane_of(20, long="long", also="long", short="short")
+    assert claimed(one, "long") == 18
+    assert claimed(one, "also") == 0
+    assert claimed(one, "short") == 3  # two slots, and one task ahead
+
+
+@pytest.mark.parametrize(("runs_ms", "count"), [(0, 4), (300, 5), (600_000, 4)])
+def test_a_task_is_claimed_ahead_only_behind_tasks_that_end_soon(runs_ms: int, count: int) -> None:
+    one = lane_of(4 + COMPUTING_AHEAD, COMPUTING_AHEAD, computes="long")
+    if runs_ms:  # else nothing was measured yet
+        one.handler("computes").measured(1, 1_000 * runs_ms)
+    assert claimed(one, "computes") == count
+
+
+def test_long_tasks_that_another_node_has_measured_are_not_handed_over_together() -> None:
+    one = lane_of(4, long="long", short="short")
+    assert [one.chunk(name, work_ms=20, tasks_max=100, now_ms=0) for name in ("long", "short")] == [1, 2]
+
+
+def test_a_task_that_had_to_wait_for_a_processor_does_not_make_the_next_work_small() -> None:
+    one = lane_of(4, short="short")
+    one.handler("short").measured(1_000, 10_000)
+    one.handler("short").measured(1, 10_000)
+    assert one.chunk("short", work_ms=20, tasks_max=1_024, now_ms=0) > 500
+
+
+@pytest.mark.parametrize(("concurrency", "asked"), [(0, 1), (3, 2)])
+def test_settlements_alone_wait_for_the_proposal_before_them_unless_there_are_limits(
+    concurrency: int, asked: int
+) -> None:
+    limited = msgspec.structs.replace(handler("app.work"), concurrency=concurrency)
+    world = World(1, {"app.work": limited})
+    while world.ledger.version < NEWEST:
+        world.raise_version()
+    world.propose((PutClass("app.work", "cpu", "short"),))
+    world.start("n1")
+    node = world.nodes["n1"]
+    world.submit("app.work", 3)
+    node.feed(MoreToRead(None))
+    node.answer_all()
+    assert [len(work.ids) for work, _ in node.works] == [2, 1]
+    while node.works:
+        node.work_one()
+    assert len(node.asked) == asked
+    node.answer_all()
+    assert world.ledger.counts().executed == 3
+
+
+def test_tasks_that_only_wait_for_the_ledger_take_no_slot() -> None:
+    world = World(1, {"app.work": handler("app.work")})
+    world.propose((PutClass("app.work", "cpu", "short"),))
+    world.start("n1")
+    node = world.nodes["n1"]
+    world.submit("app.work", 12)
+    node.feed(MoreToRead(None))
+    node.answer_one()
+    taken = [len(work.ids) for work, _ in node.works]
+    while node.works:
+        node.work_one()
+    world.pass_time(1_000)
+    # The ledger has not said yet that they are settled.
+    claims = [command for asked in node.asked for command in asked.commands if isinstance(command, Claim)]
+    assert sum(len(claim.ids) for claim in claims) >= sum(taken)
+
+
+def test_a_handler_that_nobody_knows_may_try_one_of_the_last_slots() -> None:
+    one = lane_of(20, long="long", new="", newer="")
+    claimed(one, "long")
+    assert (claimed(one, "new"), claimed(one, "newer")) == (1, 0)
+
+
+def test_a_short_handler_whose_tasks_do_not_end_counts_as_long() -> None:
+    one = lane_of(20, hangs="short", short="short")
+    one.handler("hangs").outstanding = 18
+    assert one.room("hangs", rerun=False, now_ms=0) > 0
+    one.note_stuck(frozenset({"hangs"}))
+    assert one.room("hangs", rerun=False, now_ms=0) == 0
+    assert claimed(one, "short") == 3
+
+
+def report(number: int, count: int) -> Report:
+    return Report(number, (Part(0, count, Ended.DONE),), 1, 1, 1, 1)
+
+
+def hand_over(working: Working, now_ms: int) -> int:
+    """Hands a task of app.work to the workers, and returns the number of its Work."""
+    one = piece("default", 1)
+    one.state = State.CLAIMING
+    work = make_work(0, Mode.RUN, one, 1, 1, handler("app.work"))
+    (dispatch,) = working.hand_over(one, work, session=1, chunk=1, now_ms=now_ms, wall_ms=0)
+    return dispatch.work.number
+
+
+def test_tasks_that_only_wait_for_the_workers_are_not_stuck_but_overtaken_ones_are() -> None:
+    working = Working(itertools.count(1))
+    works = [hand_over(working, now_ms=0) for _ in range(20)]
+    found = []
+    for at in range(1, 5):  # the workers need 250 ms for each, and never come back from the first one
+        working.reported(report(works[at], 1), now_ms=250 * at)
+        found.append(working.stuck(now_ms=250 * at))
+    assert found == [frozenset(), {"app.work"}, {"app.work"}, {"app.work"}]
+    working.reported(report(works[0], 1), now_ms=1_000)
+    assert working.stuck(now_ms=1_000) == frozenset()
+    assert working.stuck(now_ms=1_250) == {"app.work"}, "nothing came back any more"
+
+
+def test_a_length_is_learned_within_a_hundred_tasks_and_does_not_change_back_and_forth() -> None:
+    learned = LearnedClasses()
+    learned.handlers = {"h": handler("h", "hold", 0)}
+
+    def after(count: int, task_ms: int, now_ms: int) -> str:
+        learned.ran("h", count, count * task_ms * 1_000)
+        for put in learned.corrections(now_ms):
+            learned.known = {put.handler: HandlerClass(put.kind, put.length)}
+        return learned.length("h")
+
+    assert after(SURE_TASKS - 1, task_ms=5_000, now_ms=0) == UNKNOWN
+    assert after(1, task_ms=5_000, now_ms=0) == LONG
+    assert after(1_000, task_ms=70, now_ms=AGAIN_MS) == LONG  # between the thresholds
+    assert after(1_000, task_ms=20, now_ms=AGAIN_MS + 1) == SHORT
+    assert after(1_000, task_ms=70, now_ms=3 * AGAIN_MS) == SHORT
+    assert after(1, task_ms=10_000, now_ms=3 * AGAIN_MS) == LONG  # one of a hundred takes ten seconds
+
+
+def test_a_handler_that_computes_is_found_and_does_not_change_back_and_forth() -> None:
+    learned = LearnedClasses()
+    info = msgspec.structs.replace(handler("h", "hold", 0), kind="io")
+    learned.handlers = {"h": info, "stays": msgspec.structs.replace(info, stays=True)}
+
+    def after(count: int, computes_ms: int, now_ms: int) -> bool:
+        for name in learned.handlers:
+            learned.ran(name, count, count * 60_000_000)  # many of them share an interpreter
+            learned.computed(name, count, count * computes_ms * 1_000)
+        for put in learned.corrections(now_ms):
+            learned.known = {**learned.known, put.handler: HandlerClass(put.kind, put.length)}
+        assert not learned.computes("stays")
+        return learned.computes("h")
+
+    assert not after(SURE_TASKS - 1, computes_ms=50, now_ms=0)
+    assert after(1, computes_ms=50, now_ms=0)
+    assert after(1_000, computes_ms=15, now_ms=AGAIN_MS)  # between the thresholds
+    assert not after(1_000, computes_ms=5, now_ms=AGAIN_MS + 1)
+    assert not after(1_000, computes_ms=15, now_ms=3 * AGAIN_MS)
+    assert "CPU above 20 ms" in learned.explained("h").why_kind
+
+
+def test_nodes_whose_code_declares_different_kinds_do_not_contradict_each_other_all_the_time() -> None:
+    learned = LearnedClasses()
+    learned.handlers = {"h": handler("h", "hold", 0)}
+    learned.ran("h", SURE_TASKS, 1)
+    found = []
+    for now_ms in range(0, 2 * AGAIN_MS, 50):
+        learned.known = {"h": HandlerClass("io", "short")}  # as another node has declared it
+        found += [now_ms for _ in learned.corrections(now_ms)]
+    assert found == [0, AGAIN_MS]
+
+
+@pytest.mark.parametrize("kind", ["io", "cpu", "isolated"])
+def test_the_ledger_takes_the_length_of_each_kind_of_handler(kind: str) -> None:
+    learned = LearnedClasses()
+    learned.handlers = {"h": msgspec.structs.replace(handler("h", "hold", 0), kind=kind)}
+    learned.ran("h", SURE_TASKS, 1)
+    (put,) = learned.corrections(now_ms=0)
+    assert put.kind in KINDS
+
+
+def test_a_slice_takes_only_the_moves_in_the_table() -> None:
+    claimed = piece("a", 3)
+    claimed.enter(State.READY)
+    claimed.enter(State.CLAIMING)
+    part = claimed.part(1, 1)
+    part.enter(State.RUNNING)
+    assert claimed.state is State.CLAIMING  # the rest of the slice is where it was
+    with pytest.raises(WrongMove, match="must not become PASSED"):  # only what the ledger has settled
+        part.enter(State.PASSED)
+    assert set(MOVES) == set(State)

@@ -1,0 +1,191 @@
+"""A task that is in the log twice waits as its first submit, or its last reschedule, says."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from oncekeeper import App
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
+from oncekeeper.log.port import ParkedTask
+from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.leader.task_requeuer import append_again
+from oncekeeper.node.operations.delayed_tasks import stored_places
+from oncekeeper.node.operations.reschedule import Rescheduled
+from oncekeeper.raft.ledger.commands import Cancel, Revive
+from tests.support.coordinated import PARTITIONS, FakeNode, Rescheduler, World, handler
+
+DAY_MS = 86_400_000
+
+
+class ByQueue(World):
+    """As on Kafka: each partition has one queue, and the log takes every copy."""
+
+    def new_node(self, name: str, incarnation: int) -> FakeNode:
+        node = super().new_node(name, incarnation)
+        node.queues = dict.fromkeys(range(PARTITIONS), "default")
+        return node
+
+
+def started(kind: type[World] = ByQueue) -> World:
+    world = kind(1, {"mail": handler("mail")})
+    world.start("n1")
+    return world
+
+
+def submit(world: World, *keys: str, **options: Any) -> TaskId:
+    ids = Ids(keys=tuple(keyed_id("default", key) for key in keys))
+    bodies = (b"{}",) * len(keys)
+    batch = TaskBatch(
+        handler="mail", ids=ids, bodies=bodies, keys=keys, submitted_ms=world.wall_ms, **options
+    )
+    world.log.append([batch])
+    return ids.keys[0]
+
+
+def work(world: World, ahead_ms: int = 0) -> None:
+    world.wall_ahead_ms += ahead_ms
+    for _ in range(4):
+        world.work_for_a_moment()
+
+
+@pytest.mark.parametrize("between", ["nothing", "work", "restart"])
+@pytest.mark.parametrize("delay_ms", [1_900, DAY_MS])
+def test_a_second_copy_does_not_start_a_delayed_task(delay_ms: int, between: str) -> None:
+    world = started()
+    task = submit(world, "a", due_ms=world.wall_ms + delay_ms)
+    if between != "nothing":
+        work(world)
+    if between == "restart":
+        world.nodes["n1"].kill()
+        world.start("n1")
+    other = submit(world, "b", "a", "a")
+    work(world)
+    assert world.effects == {other: 1}
+    world.pass_time(1_900)
+    work(world, delay_ms)
+    assert (world.effects, world.unsettled()) == ({other: 1, task: 1}, 0)
+
+
+def test_a_second_copy_does_not_pass_the_task_before_the_first() -> None:
+    world = started()
+    task = submit(world, "a", after=ids_of([keyed_id("default", "parent")]))
+    submit(world, "a")
+    work(world)
+    assert not world.effects
+    parent = submit(world, "parent")
+    work(world)
+    assert world.effects == {parent: 1, task: 1}
+
+
+def test_the_same_submit_again_does_not_undo_a_reschedule() -> None:
+    world = started()
+    due_ms = world.wall_ms + DAY_MS
+    task = submit(world, "a", due_ms=due_ms)
+    work(world)
+    assert Rescheduler(world).reschedule(task, due_ms + DAY_MS) == Rescheduled()
+    submit(world, "a", due_ms=due_ms)
+    work(world)
+    work(world, DAY_MS)
+    assert not world.effects
+    work(world, DAY_MS)
+    assert world.effects == {task: 1}
+
+
+def test_a_retried_task_is_no_second_copy() -> None:
+    world = started()
+    task = submit(world, "a", due_ms=world.wall_ms + DAY_MS)
+    work(world)
+    late = stored_places(world.log, task)
+    world.propose((Cancel(ids_of([task]), "test"), Revive(ids_of([task]), "test")))
+    world.log.append([world.log.find(task)[0].batch])
+    work(world)
+    world.log.delays.drop(late)
+    work(world, DAY_MS)
+    assert world.effects == {task: 1}
+
+
+def test_a_reschedule_waits_for_the_copy_of_a_retried_task_and_moves_it_too() -> None:
+    world = started(World)
+    due_ms = world.wall_ms + DAY_MS
+    task = submit(world, "a", due_ms=due_ms)
+    work(world)  # the row of the first copy stays, as after a cancel that was cut short
+    parked = ParkedTask("dead", task, encode_task(world.log.find(task)[0].batch), "", world.wall_ms)
+    world.log.park([parked])
+    world.propose((Cancel(ids_of([task]), "test"), Revive(ids_of([task]), "test")))
+    looks = 0
+
+    class WithSlowLeader(Rescheduler):
+        async def with_log(self, work: Any) -> Any:
+            nonlocal looks
+            looks += 1
+            if looks == 3:
+                append_again(world.log, [parked], lambda partitions: None)
+            return work(world.log)
+
+    assert WithSlowLeader(world).reschedule(task, due_ms + DAY_MS) == Rescheduled()
+    append_again(world.log, [parked], lambda partitions: None)  # another look of the leader had found it, too
+    work(world)
+    work(world, DAY_MS)
+    assert not world.effects
+    work(world, DAY_MS)
+    assert (world.effects, world.unsettled()) == ({task: 1}, 0)
+
+
+def test_a_row_is_deleted_if_the_node_hears_of_the_cancel_only_after_it_wrote_the_row() -> None:
+    world = started(World)
+    node, held = world.nodes["n1"], list[m.Confirm]()
+    perform = node.perform
+    node.perform = lambda effect: held.append(effect) if isinstance(effect, m.Confirm) else perform(effect)  # type: ignore[method-assign]
+    task = submit(world, "a", due_ms=world.wall_ms + DAY_MS)
+    work(world)
+    world.propose((Cancel(ids_of([task]), "test"),))
+    node.feed(m.Confirmed(held[0].ticket))
+    work(world)
+    assert world.unsettled() == 0
+
+
+@pytest.fixture
+def mail(oncekeeper_cluster: InMemoryCluster) -> Any:
+    app = App("letters")
+
+    @app.task(expires="10m")
+    def send() -> None: ...
+
+    @app.task
+    def again() -> None:
+        send.options(key="a").submit()
+
+    oncekeeper_cluster.use(app)
+    return send
+
+
+def test_the_first_submit_of_a_key_decides_by_every_way_in(
+    mail: Any, oncekeeper_cluster: InMemoryCluster
+) -> None:
+    first = mail.options(key="a", delay="1d").submit()
+    assert mail.options(key="a").submit().was_new is False
+    with mail.app.together():
+        mail.options(key="a").submit()
+    mail.app.client.submit("letters.again", {}).result()
+    oncekeeper_cluster.advance("23h")
+    assert oncekeeper_cluster.runs(first) == 0
+    oncekeeper_cluster.advance("1h")
+    assert oncekeeper_cluster.runs(first) == 1
+
+
+def test_a_task_that_is_retried_and_at_once_rescheduled_starts_at_the_new_time(
+    mail: Any, oncekeeper_cluster: InMemoryCluster
+) -> None:
+    task = mail.options(delay="1h").submit()
+    oncekeeper_cluster.run()
+    task.cancel()
+    mail.app.client.retry(task.task_id)
+    task.reschedule(delay="3h")
+    oncekeeper_cluster.advance("179m")
+    assert oncekeeper_cluster.runs(task) == 0
+    oncekeeper_cluster.advance("2m")
+    assert oncekeeper_cluster.runs(task) == 1, "and it expires by its new time"

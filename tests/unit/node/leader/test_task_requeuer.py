@@ -1,0 +1,56 @@
+"""The leader judges parked tasks only by a ledger that has caught up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from oncekeeper.dedup.ids import ids_of
+from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.port import ParkedTask, TaskLog
+from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.leader.task_requeuer import Sweeping
+from oncekeeper.raft.ledger.ledger import Ledger
+
+RETRIED = SimpleNamespace(state="waiting", why="retry")
+REVIVED = SimpleNamespace(state="waiting", why="revived")
+DEAD = SimpleNamespace(state="dead", why="")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "barriers", "leads", "is_appended"),
+    [
+        pytest.param(RETRIED, DEAD, [True], True, False, id="it has died since"),
+        pytest.param(RETRIED, DEAD, [False, True], True, False, id="the first barrier fails"),
+        pytest.param(RETRIED, DEAD, [False], False, False, id="the leader is deposed"),
+        pytest.param(DEAD, REVIVED, [True], True, True, id="it was revived since"),
+    ],
+)
+def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
+    old: SimpleNamespace, new: SimpleNamespace, barriers: list[bool], leads: bool, is_appended: bool
+) -> None:
+    log, ids = MemoryLog(), ids_of([7])
+    message = encode_task(TaskBatch(queue="default", handler="pay", ids=ids, bodies=(b"{}",)))
+    log.park([ParkedTask("dead", 7, message, "why", 1)])
+    ledger, answers = SimpleNamespace(describe=lambda _: old), iter(barriers)
+
+    async def barrier() -> bool:
+        if has_caught_up := next(answers):
+            ledger.describe = lambda _: new
+        return has_caught_up
+
+    class Here:
+        async def run(self, work: Callable[[TaskLog], Any]) -> Any:
+            return work(log)
+
+    sweeping = Sweeping(
+        cast(Ledger, ledger), cast(PatientLog, Here()), lambda: leads, barrier, lambda _: None
+    )
+    asyncio.run(sweeping.all())
+    assert len(log.find(7)) == is_appended
+    assert bool(log.find_parked(ids)) != is_appended

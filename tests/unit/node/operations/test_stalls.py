@@ -1,0 +1,248 @@
+"""Tasks that will not move without a person are shown, each cause once. Tasks that only wait their turn are not."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import LogUnusable
+from oncekeeper.node.coordinator.delays import RELOAD_MS
+from oncekeeper.node.coordinator.limit_gate import LimitGate
+from oncekeeper.node.coordinator.partitions import Partitions
+from oncekeeper.node.operations import blocked
+from oncekeeper.node.operations.needs import KnownCause, Node, Queue, Status, name_of, needs
+from oncekeeper.node.operations.stalls import StallWatch
+from oncekeeper.node.pools.events import AtWork
+from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.stall import Stall, by_cause
+from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
+from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
+from tests.support.coordinated import Rescheduler, World, handler
+
+STALL_MS = 3_000
+NEVER_SUBMITTED = Ids((), (b"k" * 16,))
+
+
+class Watched(Rescheduler):
+    """One node whose workers get tasks, and end none unless they are told to."""
+
+    def __init__(self) -> None:
+        super().__init__(World(1, {name: handler(name) for name in ("pay", "send")}))
+        self.node, self.ledger = self.world.start("n1"), self.world.ledger
+        self.world.raise_version()
+        self.outbox: OutboxLook | None = None
+        self.at_work: Callable[[], AtWork] = lambda: AtWork(
+            frozenset(work.handler for work, _ in self.node.works)
+        )
+        self.watch = StallWatch(
+            self, self.node.coordinator, NodeCounts(), lambda: self.at_work(), STALL_MS, self._outbox
+        )
+
+    async def _outbox(self, timeout_s: float) -> OutboxLook | None:
+        return self.outbox
+
+    def after(
+        self, ms: int = 3 * STALL_MS, each_step: Callable[[], Any] = lambda: None
+    ) -> list[tuple[str, int]]:
+        """Lets time pass. Returns each cause, and how many tasks it has."""
+
+        async def steps() -> None:
+            for _ in range(ms // 500):
+                self.world.read()
+                self.node.answer_all()
+                each_step()
+                self.node.commit()
+                self.world.pass_time(500)
+                await self.watch.look(self.world.now_ms, self.world.wall_ms)
+
+        asyncio.run(steps())
+        return [(stall.cause, stall.tasks) for stall in self.watch.stalls]
+
+
+@pytest.fixture
+def one() -> Watched:
+    return Watched()
+
+
+# --- waiting one's turn -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("limit", [None, Limit(running=1), Limit(starts=1, window_ms=86_400_000)])
+def test_a_backlog_behind_tasks_that_run_or_behind_a_limit_is_not_stuck(
+    one: Watched, limit: Limit | None
+) -> None:
+    one.world.propose((PutLimit("queue:default", limit),))
+    for name in ("pay", "send"):
+        one.world.submit(name, 40_000)  # more than a node keeps in memory
+    assert one.after() == []
+    assert one.node.works
+
+
+def test_tasks_that_wait_for_a_time_a_pause_or_a_known_task_are_not_stuck(one: Watched) -> None:
+    one.world.propose((PutQueue("mail", True),))
+    tomorrow = one.world.submit("pay", 2, due_ms=86_400_000)
+    paused = one.world.submit("pay", 2, queue="mail")
+    running = one.world.submit("pay", 1)
+    for before in (tomorrow, paused, running):
+        one.world.submit("send", 1, after=before)
+    assert one.after() == []
+
+
+# --- the rule knows no causes -----------------------------------------------------------------------------------
+
+
+def test_due_tasks_that_nothing_starts_are_one_stall_until_they_move(
+    one: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as fault:
+        fault.setattr(LimitGate, "room", lambda *_: 0)  # as if two limits waited for each other
+        (first,) = one.world.submit("pay", 1)
+        one.world.submit("send", 4)
+        assert one.after(STALL_MS - 500) == []
+        assert one.after() == [("start", 5)]
+        assert one.watch.stalls[0].handlers == ("pay", "send")
+        assert getattr(one.watch.stall_of(first), "handlers", None) == ("pay",)
+    assert one.after(1_000) == []
+
+
+def test_tasks_that_no_node_reads_are_stuck(one: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+    one.after(500)
+    monkeypatch.setattr(Partitions, "reads", lambda *_: [])
+    one.world.submit("pay", 1)
+    assert one.after() == [("start", 1)]
+
+
+def test_delayed_tasks_that_no_node_takes_from_the_store_are_stuck(
+    one: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one.world.submit("pay", 1, due_ms=9_000)
+    assert one.after(1_000) == []
+    monkeypatch.setattr("oncekeeper.node.coordinator.due_queue.Dues.look", lambda *_: [])
+    assert one.after(15_000) == [("start", 1)]
+
+
+def test_tasks_that_no_worker_takes_or_that_outrun_their_time_are_stuck(one: Watched) -> None:
+    (task,) = one.world.submit("pay", 1)
+    one.at_work = AtWork
+    assert one.after() == [("worker", 1)]
+    one.at_work = lambda: AtWork(overdue={"pay": [task]})
+    assert one.after() == [("overdue", 1)]
+
+
+def test_a_log_that_cannot_be_read_is_the_only_cause(one: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def away(work: object) -> None:
+        raise LogUnusable("connection refused")
+
+    one.world.submit("pay", 1)
+    one.at_work = AtWork
+    monkeypatch.setattr(one, "with_log", away)
+    assert one.after() == [("log", 0)]
+
+
+# --- tasks that wait for others ---------------------------------------------------------------------------------
+
+
+def test_dependents_of_a_cancelled_task_are_stuck_until_it_is_retried(one: Watched) -> None:
+    paid = one.world.submit("pay", 1, due_ms=86_400_000)
+    sent = one.world.submit("send", 1, after=paid)
+    one.world.submit("send", 2, after=paid)
+    one.world.submit("send", 1, after=sent)
+    assert one.after() == []
+    one.world.propose((Cancel(paid, "eve"),))
+    assert one.after(1_000) == [("cancelled", 3)]
+    one.world.propose((Revive(paid, "eve"),))
+    assert one.after(1_000) == []
+
+
+def test_a_dependent_of_an_unknown_task_is_stuck_until_it_is_cancelled(one: Watched) -> None:
+    sent = one.world.submit("send", 1, after=NEVER_SUBMITTED)
+    assert one.after(STALL_MS) == [], "its transaction may still commit"
+    assert one.after() == [("unknown", 1)]
+    one.world.propose((Cancel(sent, "eve"),))
+    assert one.after(1_000) == []
+
+
+@pytest.mark.parametrize("is_last_known", [True, False])
+def test_a_failure_cancels_a_dependent_that_waits_for_another_task_just_then(
+    one: Watched, is_last_known: bool
+) -> None:
+    first, last = (one.world.submit("pay", 1, due_ms=86_400_000) for _ in range(2))
+    after = Ids((*first.runs, *last.runs)) if is_last_known else Ids(first.runs, NEVER_SUBMITTED.keys)
+    (sent,) = one.world.submit("send", 1, after=after, if_fails="cancel")
+    one.after(2 * RELOAD_MS)
+    assert one.ledger.describe(sent).state == "new"
+    one.world.propose((Cancel(first, "eve"),))
+    assert one.after(RELOAD_MS + 2_000) == []
+    assert one.ledger.describe(sent).by == "the failure of task 1"
+
+
+def test_blocked_tasks_are_found_among_more_dependents_than_one_look_reads(
+    one: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocked, "ROWS", 4)
+    monkeypatch.setattr(blocked, "AWAITED", 2)
+    parents = [one.world.submit("pay", 1, due_ms=86_400_000) for _ in range(7)]
+    for parent, dependents in zip(parents, (1, 6, 1, 2, 1, 1, 3), strict=True):
+        for _ in range(dependents):
+            one.world.submit("send", 1, after=parent)
+    one.world.propose((Cancel(parents[3], "eve"), Cancel(parents[6], "eve")))
+    assert one.after() == [("cancelled", 5)]
+    assert [one.after(500) for _ in range(5)] == [[("cancelled", 5)]] * 5
+
+
+# --- the outbox -------------------------------------------------------------------------------------------------
+
+
+def test_rows_of_the_outbox_are_stuck_only_if_the_oldest_stays(one: Watched) -> None:
+    def next_rows() -> None:
+        one.outbox = OutboxLook((OutboxRows("shop", 1000, str(one.world.now_ms), is_ours=True),))
+
+    assert one.after(each_step=next_rows) == []
+    assert one.after() == [("outbox", 1000)]
+
+
+# --- one cause is one entry -------------------------------------------------------------------------------------
+
+
+def entries(*stalls: Stall, notes: tuple[str, ...] = (), dead: int = 0, **more: Any) -> list[Any]:
+    nodes = tuple(Node(name, takes_work=True, notes=notes) for name in ("n1", "n2"))
+    status = Status({"dead": dead}, 0, True, nodes, (), stuck=tuple(by_cause(stalls)))
+    return list(needs(status, [], more.get("causes", []), more.get("queues", [])))
+
+
+def test_a_stall_on_two_nodes_is_one_entry_and_its_queue_is_not_also_late() -> None:
+    here = Stall("start", 2, ("pay",), ("partner",), "17", for_ms=700_000)
+    there = msgspec.structs.replace(here, tasks=3, task="9", for_ms=600_000)
+    (need,) = entries(here, there, queues=[Queue("partner", False, oldest_ms_ago=700_000)])
+    assert (need.kind, need.count, need.since, need.search) == ("stuck", 5, 700_000, "17")
+    assert name_of(need) == name_of(entries(there)[0]), "otherwise the webhook would tell of it again"
+
+
+def test_rows_that_all_nodes_see_are_counted_once() -> None:
+    assert [(need.kind, need.count) for need in entries(*[Stall("outbox", 4)] * 2)] == [("outbox", 4)]
+
+
+def test_a_log_that_is_away_is_one_entry() -> None:
+    notes = tuple(f"the task log cannot be {what}: refused" for what in ("read", "written", "asked"))
+    (need,) = entries(Stall("log", 0), Stall("outbox", 4), notes=notes)
+    assert (need.title, need.detail) == ("The task log cannot be used by n1, n2", notes[0])
+
+
+def test_the_entry_of_dead_tasks_tells_of_those_that_wait_for_them() -> None:
+    (need,) = entries(
+        Stall("dead", 2, task="5"), dead=1, causes=[KnownCause("v1:aa", "refused", ("pay",), 1)]
+    )
+    assert need.detail == "pay. Dead tasks hold up at least 2 tasks: oncekeeper task list --state blocked"
+
+
+def test_the_first_of_several_causes_is_not_blamed_for_the_tasks_that_wait() -> None:
+    causes = [KnownCause("v1:aa", "refused", ("pay",), 1), KnownCause("v1:bb", "closed", ("pack",), 1)]
+    first, second = entries(Stall("dead", 2, task="5"), dead=2, causes=causes)
+    assert first.detail.startswith("pay. Dead tasks of this or another cause hold up at least 2 tasks")
+    assert second.detail == "pack"

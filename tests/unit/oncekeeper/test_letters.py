@@ -1,0 +1,92 @@
+"""An application is told of its dead letters, and of tasks that wait for a person."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from oncekeeper import App, Letter
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.message.envelope import BODY_BYTES_MAX
+
+
+def shop(fails: bool = False) -> tuple[Any, Any, list[tuple[str, Letter]]]:
+    """Returns two tasks, and a list of what the application is told."""
+    app = App("shop", retries=1, on_doubt="hold")
+    told: list[tuple[str, Letter]] = []
+
+    @app.task
+    def charge(order_id: int) -> None:
+        raise OSError("no bank")
+
+    @app.task
+    def mail(to: str) -> None: ...
+
+    @app.on_dead
+    def dead(letter: Letter) -> None:
+        told.append(("dead", letter))
+        if fails:
+            raise OSError("nobody listens")
+
+    @app.on_held
+    async def held(letter: Letter) -> None:
+        told.append(("held", letter))
+
+    return charge, mail, told
+
+
+def test_each_dead_letter_is_told_once_and_again_after_a_retry(oncekeeper_cluster: InMemoryCluster) -> None:
+    charge, _, told = shop()
+    handle = oncekeeper_cluster.submit(charge, 7)
+    oncekeeper_cluster.run_until_idle()
+    letter = Letter(handle.id, "shop.charge", {"order_id": 7}, "OSError: no bank")
+    assert told == [("dead", letter)]
+    handle.retry()
+    oncekeeper_cluster.run_until_idle()
+    assert told == [("dead", letter)] * 2
+
+
+def test_a_task_that_waits_for_a_person_is_told(oncekeeper_cluster: InMemoryCluster) -> None:
+    _, mail, told = shop()
+    oncekeeper_cluster.crash(mail)
+    handle = oncekeeper_cluster.submit(mail, "ann")
+    oncekeeper_cluster.run_until_idle()
+    assert [(kind, letter.id, letter.arguments) for kind, letter in told] == [
+        ("held", handle.id, {"to": "ann"})
+    ]
+
+
+def test_a_notice_that_fails_causes_no_other(oncekeeper_cluster: InMemoryCluster) -> None:
+    charge, _, told = shop(fails=True)
+    oncekeeper_cluster.submit(charge, 7)
+    oncekeeper_cluster.run_until_idle()
+    assert [letter.handler for _, letter in told] == ["shop.charge"] * 2  # the notice was retried once
+
+
+@pytest.mark.parametrize(("name", "task"), [("shop.eu", "charge"), ("shop", "orders.charge")])
+def test_names_with_dots_hide_no_dead_letter(
+    oncekeeper_cluster: InMemoryCluster, name: str, task: str
+) -> None:
+    app = App(name, retries=0)
+    told: list[str] = []
+
+    @app.task(name=task)
+    def charge() -> None:
+        raise OSError("no bank")
+
+    @app.on_dead
+    def dead(letter: Letter) -> None:
+        told.append(letter.handler)
+
+    oncekeeper_cluster.submit(charge)
+    oncekeeper_cluster.run_until_idle()
+    assert told == [f"{name}.{task}"]
+
+
+def test_arguments_that_fill_a_message_are_left_out(oncekeeper_cluster: InMemoryCluster) -> None:
+    _, mail, told = shop()
+    oncekeeper_cluster.crash(mail)
+    handle = oncekeeper_cluster.submit(mail, "a" * (BODY_BYTES_MAX - len('{"to":""}')))
+    oncekeeper_cluster.run_until_idle()
+    assert [(letter.id, letter.arguments) for _, letter in told] == [(handle.id, {})]

@@ -1,0 +1,132 @@
+"""The threads of an I/O worker, without a process: who runs what, and who waits for whom."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+from pathlib import Path
+from threading import Event
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.errors import TimeIsUp
+from oncekeeper.worker.ends import Batch, End
+from oncekeeper.worker.frames import Job
+from oncekeeper.worker.handlers import Calls
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Work
+from oncekeeper.worker.room import Room
+from oncekeeper.worker.threads import HandlerThreads
+from oncekeeper.worker.work_journal import DATA_AT, Journal, WorkerJournal
+
+INFO = HandlerInfo("t.act", "io", "short", False, 60_000, 0, 0, 0, "hold", "default")
+DEADLINE_S = 60
+
+
+def never(error: BaseException) -> bool:
+    return False
+
+
+class Threads:
+    """A handler that waits for ``opened`` if its body is "wait"."""
+
+    def __init__(self, directory: Path) -> None:
+        self.journal = Journal(directory / "one", 1, "boot", DATA_AT + 64 * 1024)
+        self.journal.set_lease(2**62)
+        self.worker = WorkerJournal(str(directory / "one"))
+        self.opened = Event()
+        self.is_spinning = False
+        self.caught: list[TaskId] = []
+        self.ended: deque[End] = deque()
+        self.calls = Calls(INFO, bytes, self.act, lambda task, arguments: None, lambda value: b"", never)
+        self.threads = HandlerThreads(
+            Context(),
+            self.worker,
+            Room(16, 0),
+            lambda coroutine: None,
+            self.ended,
+            lambda: None,
+            lambda *_: None,
+        )
+        pace = self.threads.pace("t.act", Mode.RUN)
+        pace.threads, pace.next_ns = 1, 2**62  # one thread is enough for this handler
+        self.entry = 0  # of the newest record
+        self._fence = 0
+
+    def act(self, task: CurrentTask, body: bytes) -> None:
+        if body == b"wait":
+            self.opened.wait(DEADLINE_S)
+        if body == b"spin":
+            try:
+                self.is_spinning = True
+                while not self.opened.is_set():
+                    time.sleep(0.001)
+            except TimeIsUp:
+                self.caught.append(task.id)
+
+    def submit(self, *bodies: bytes) -> bool:
+        self._fence += 1
+        ids = Ids(((1, len(bodies)),))
+        record = self.journal.put(Mode.RUN, self._fence, ids, len(bodies))
+        assert record is not None
+        self.entry = record.entry
+        work = Work(self._fence, Mode.RUN, "t.act", ids, self._fence, 1, 0, bodies)
+        job = Job(record.entry, record.states_at, work)
+        return self.threads.submit(Batch(job, self.calls, self.worker.states(record.states_at, len(bodies))))
+
+    def running(self, entry: int) -> int:
+        """Waits until a thread runs the first task of a record, and returns its number."""
+        cells, deadline = self.worker.cells, time.monotonic() + DEADLINE_S
+        while True:
+            for thread in range(16):
+                if cells[2 * thread] and cells[2 * thread + 1] == entry << 32:
+                    return thread
+            assert time.monotonic() < deadline
+            time.sleep(0)
+
+    def until(self, condition: Callable[[], object]) -> None:
+        """Looks after the threads, as the event loop does, until the condition holds."""
+        deadline = time.monotonic() + DEADLINE_S
+        while not condition():
+            assert time.monotonic() < deadline, f"{list(self.ended)} ended"
+            time.sleep(0.001)
+            self.threads.look()
+
+
+def test_a_single_task_behind_a_slow_one_is_looked_after_and_gets_a_thread(tmp_path: Path) -> None:
+    it = Threads(tmp_path)
+    assert not it.submit(b"wait"), "it has a thread of its own, so nobody need look"
+    it.running(it.entry)
+    assert it.submit(b""), "it waits for the only thread, so somebody must look"
+    it.until(lambda: len(it.ended) == 1)
+    assert it.ended[0].batch.work.number == 2
+    it.opened.set()
+    it.until(lambda: len(it.ended) == 2)
+
+
+def test_an_interruption_hits_no_other_task_of_its_thread(tmp_path: Path) -> None:
+    it = Threads(tmp_path)
+    for number in range(1, 51):
+        it.is_spinning = False
+        it.submit(b"spin", *[b""] * 50)
+        while not it.is_spinning:  # the journal shows the task a moment before it can be interrupted
+            time.sleep(0)
+        thread = it.running(it.entry)
+        it.threads.interrupt(thread, it.worker.cells[2 * thread])
+        it.until(lambda ends=51 * number: len(it.ended) == ends)
+    assert {end.ended for end in it.ended} == {Ended.DONE}
+    assert it.caught == [1] * 50
+
+
+def test_the_first_task_of_a_process_may_import_modules_and_does_not_say_how_much_others_compute(
+    tmp_path: Path,
+) -> None:
+    it = Threads(tmp_path)
+    it.threads.pace("t.act", Mode.RUN).next_ns = 0
+    it.submit(b"")
+    it.until(lambda: it.threads.running == 0)
+    assert not it.threads.samples
+    it.threads.pace("t.act", Mode.RUN).next_ns = 1
+    it.submit(b"")
+    it.until(lambda: "t.act" in it.threads.samples)

@@ -1,0 +1,147 @@
+"""Finds out which failures have the same cause.
+
+Two failures have one cause if the same kind of exception was raised at the same place of the application, with the
+same text. Numbers, ids, addresses, times, quoted text and the task's own arguments are left out of the text first:
+"no address for dora" becomes "no address for <customer>".
+
+The worker that saw the exception names the cause, because only the worker has its frames.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sysconfig
+from collections.abc import Iterator
+from types import TracebackType
+from typing import Any
+
+import msgspec
+
+from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.text.cutting import cut
+
+VERSION = "v1"
+"""In front of each id. Change it with the rules below: then new failures begin new causes."""
+FRAMES_MAX = 8
+CHAIN_MAX = 8
+TITLE_CHARS_MAX = 300
+ARGUMENT_CHARS = range(3, 101)  # shorter arguments are found in many texts by chance
+ARGUMENTS_MAX = 100
+BODY_BYTES_MAX = 64 * 1024  # of larger ones, no arguments are looked for
+
+_LIBRARY = re.compile(
+    rf"<frozen |{re.escape(sysconfig.get_path('stdlib'))}[/\\]|.*[/\\](site|dist)-packages[/\\]"
+)
+_OURS = re.compile(r"oncekeeper\.(?!examples\.|chaos\.)")
+
+_VARIABLE = re.compile(
+    r"""
+    (?P<kept><\w+>)
+    |(?P<text>(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`)(?!\w))
+    |(?P<time>\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?
+        |\b\d?\d:\d\d:\d\d(?:[.,]\d+)?)
+    |(?P<id>\b(?:0x[0-9a-f]+|k[0-9a-f]{32}|[0-9a-f]{8}-(?:[0-9a-f]{4}-){3}[0-9a-f]{12}
+        |(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{8,})\b)
+    |(?P<address>\b\d{1,3}(?:\.\d{1,3}){3}(?::\d+)?\b|[\w.+-]+@[\w-]+(?:\.[\w-]+)+
+        |(?<![\w:])(?=[a-f:]*[0-9])(?:[0-9a-f]{0,4}:){2,7}[0-9a-f]{0,4}(?![\w:]))
+    |(?P<n>(?:(?<!\w)[-+])?\d+(?:[.,:]\d+)*(?:e[-+]?\d+)?)
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+
+
+class Cause(msgspec.Struct, frozen=True, array_like=True):
+    id: str
+    title: str
+    place: str = ""  # the function of the application that raised, if an exception was
+
+
+def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
+    """Returns the cause of an exception. ``line``: the exception as text. ``body``: the task's, as JSON.
+
+    A handler may choose by itself which failures belong together: ``error.oncekeeper_cause = "bank is closed"``.
+    """
+    named = getattr(error, "oncekeeper_cause", None)
+    if isinstance(named, str) and named:
+        # A report cannot contain lone surrogates, nor subclasses of str.
+        return Cause(
+            _digest("named", named), cut(named.encode(errors="backslashreplace").decode(), TITLE_CHARS_MAX)
+        )
+    frames = _frames(error.__traceback__)
+    # The handler's own frame counts only if it raised itself. So handlers that fail in one function that they share
+    # have one cause.
+    title = masked(line, body)
+    return Cause(_digest(*_types(error), *(frames[1:] or frames), title), title, frames[-1] if frames else "")
+
+
+def cause_of_text(line: str) -> Cause:
+    """Returns the cause of a failure without an exception, for example if the worker was killed."""
+    title = masked(line)
+    return Cause(_digest(title), title)
+
+
+def masked(line: str, body: bytes = b"") -> str:
+    """Returns an error's text with words such as ``<n>`` in the place of all that differs from task to task."""
+    for name, value in _arguments(body):
+        if value in line:
+            pattern = rf"(?<![\w<])([\"'`]?){re.escape(value)}\1(?!\w)"
+            line = re.sub(pattern, f"<{name}>", line)
+    return _VARIABLE.sub(_word, line)[:TITLE_CHARS_MAX]
+
+
+def _word(found: re.Match[str]) -> str:
+    return found[0] if found.lastgroup == "kept" else f"<{found.lastgroup}>"
+
+
+def _arguments(body: bytes) -> list[tuple[str, str]]:
+    """Returns the texts in a body with the name of each, the longest first."""
+    if not 2 < len(body) <= BODY_BYTES_MAX:
+        return []
+    try:
+        texts = list(_texts("text", msgspec.json.decode(body)))
+    except UNDECODABLE:
+        return []
+    return sorted(texts[:ARGUMENTS_MAX], key=lambda one: -len(one[1]))
+
+
+def _texts(name: str, value: Any) -> Iterator[tuple[str, str]]:
+    if isinstance(value, str):
+        if len(value) in ARGUMENT_CHARS:
+            yield name, value
+    elif isinstance(value, dict):
+        for key, inner in value.items():
+            yield from _texts(key if re.fullmatch(r"\w+", key) else name, inner)
+    elif isinstance(value, list):
+        for inner in value:
+            yield from _texts(name, inner)
+
+
+def _types(error: BaseException | None) -> list[str]:
+    """Returns the type of an exception, and of those that led to it."""
+    names: list[str] = []
+    while error is not None and len(names) < CHAIN_MAX:
+        names.append(f"{type(error).__module__}.{type(error).__qualname__}")
+        before = None if error.__suppress_context__ else error.__context__
+        error = before if error.__cause__ is None else error.__cause__  # an exception may be false
+    return names
+
+
+def _frames(trace: TracebackType | None) -> list[str]:
+    """Returns the functions in a traceback that are not of a library, the one that raised at the end. There are no
+    line numbers, because they change with every release."""
+    found: list[tuple[str, bool]] = []
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        module = str(trace.tb_frame.f_globals.get("__name__", ""))
+        if not _OURS.match(module):
+            found.append((f"{module}.{code.co_qualname}", bool(_LIBRARY.match(code.co_filename))))
+        trace = trace.tb_next
+    # If there are library frames only, the application itself is installed as one.
+    own = [name for name, is_library in found if not is_library] or [name for name, _ in found]
+    return own[-FRAMES_MAX:]
+
+
+def _digest(*parts: str) -> str:
+    text = "\0".join(parts).encode(errors="replace")
+    return f"{VERSION}:{hashlib.blake2b(text, digest_size=8, person=b'oncekeeper-cause').hexdigest()}"

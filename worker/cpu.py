@@ -1,0 +1,264 @@
+"""The CPU worker's loop: runs one task at a time, one Work after the other.
+
+The marks in the journal are evidence, so their order matters. The start mark is stored after the lease was checked,
+and before the body is decoded, because that may crash the process, too. The end mark is stored right after the
+call. If this process dies, the node learns from the marks how the tasks ended that were not reported yet.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import Context
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import AlreadyExecuted
+from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
+from oncekeeper.worker.causes import Cause
+from oncekeeper.worker.failures import MARKS, failure_of, one_line
+from oncekeeper.worker.forks import end_child, forked
+from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
+from oncekeeper.worker.handlers import Calls, encode_result, task_fields
+from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, Work
+from oncekeeper.worker.work_journal import SOME_POSITION, State, WorkerJournal, extend_cell
+
+FLUSH_NS = 5_000_000
+MEASURE_NS = 100_000_000  # how often to measure how much memory tasks need
+NULL = b"null"
+
+
+class PeakMemory:
+    """By how much this process grows while it runs the tasks of a Work, one after the other."""
+
+    def __init__(self) -> None:
+        self._next_ns = 0
+        self._before = 0  # 0: not measured now
+
+    def begin(self, now_ns: int) -> None:
+        self._before = 0
+        if now_ns < self._next_ns:
+            return
+        self._next_ns = now_ns + MEASURE_NS
+        try:
+            with open("/proc/self/clear_refs", "wb", buffering=0) as file:
+                file.write(b"5")  # the kernel forgets the highest size so far
+        except OSError:
+            return  # it could be that of an earlier task
+        self._before = self._peak()
+
+    def grown(self) -> int:
+        """Returns how many bytes the process had more, at most, than at the beginning; -1: not measured."""
+        if not self._before:
+            return -1
+        return max(0, self._peak() - self._before)
+
+    @staticmethod
+    def _peak() -> int:
+        return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+class Tally:
+    """Collects the ends of tasks in one Work until the next report.
+    Neighbouring tasks that are done make one part."""
+
+    def __init__(self, work: Work, send: Callable[[Report], None], memory: PeakMemory) -> None:
+        self._number = work.number
+        self._memory = memory
+        self._send = send
+        self._pid = os.getpid()
+        self._parts: list[Part] = []
+        self._at = 0  # the first position that no part names yet
+        self._results: list[bytes] | None = None
+        self._result_bytes = 0
+        # The wall clock is read only once for each Work. All later times are computed from it
+        # and the lease's clock.
+        self._boot_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        self._epoch_ms = time.time_ns() // 1_000_000
+        self._sent_ns = self._boot_ns
+        self._computed_ns = time.thread_time_ns()
+        memory.begin(self._boot_ns)
+
+    def result(self, position: int, text: bytes | None) -> bool:
+        """Notes the result of a task that is done. Returns True if there are enough results for a report."""
+        if self._results is None:
+            if text is None:
+                return False
+            self._results = [NULL] * (position - self._at)
+        self._results.append(NULL if text is None else text)
+        self._result_bytes += len(text) if text else 4
+        return self._result_bytes > REPORT_BYTES_MAX
+
+    def stretch_ends(self, end: int) -> None:
+        """Makes one part of the tasks before ``end`` that no part names yet. All of them are done."""
+        if end > self._at:
+            results = None if self._results is None else tuple(self._results)
+            self._parts.append(Part(self._at, end - self._at, Ended.DONE, results))
+        self._at = end
+        self._results = None
+
+    def add(
+        self,
+        position: int,
+        count: int,
+        ended: Ended,
+        error: str = "",
+        trace: str = "",
+        cause: Cause | None = None,
+        again_ms: int = 0,
+        results: tuple[bytes, ...] | None = None,
+    ) -> None:
+        self.stretch_ends(position)
+        self._parts.append(Part(position, count, ended, results, error, trace, cause, again_ms))
+        self._at = position + count
+
+    def flush(self, end: int, now_ns: int) -> None:
+        self.stretch_ends(end)
+        if self._parts:
+            started_ms = self._epoch_ms + (self._sent_ns - self._boot_ns) // 1_000_000
+            ended_ms = self._epoch_ms + (now_ns - self._boot_ns) // 1_000_000
+            busy_us = (now_ns - self._sent_ns) // 1000
+            ran = sum(part.count for part in self._parts if part.ended is not Ended.NOT_STARTED)
+            before_ns, self._computed_ns = self._computed_ns, time.thread_time_ns()
+            computed_us = (self._computed_ns - before_ns) // 1000
+            self._send(
+                Report(
+                    self._number,
+                    tuple(self._parts),
+                    started_ms,
+                    ended_ms,
+                    busy_us,
+                    self._pid,
+                    ran,
+                    computed_us,
+                    self._memory.grown(),
+                )
+            )
+        self._parts = []
+        self._result_bytes = 0
+        self._sent_ns = now_ns
+
+
+@contextmanager
+def memory_bound(memory_bytes: int) -> Iterator[None]:
+    """Lets this process allocate only so much more than it has now. Beyond that, handlers get a MemoryError,
+    which leaves their task in doubt. Only Linux has such a bound."""
+    if not IS_LINUX:
+        yield
+        return
+    with open("/proc/self/statm", "rb") as file:
+        data_bytes = int(file.read().split()[5]) * resource.getpagesize()
+    soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    limits = [limit for limit in (soft, hard) if limit != resource.RLIM_INFINITY]
+    resource.setrlimit(resource.RLIMIT_DATA, (min([data_bytes + memory_bytes, *limits]), hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+
+
+class CpuRunner:
+    """Runs jobs, each task in a copy of ``context``. ``send`` is called with the reports."""
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Calls],
+        context: Context,
+        journal: WorkerJournal,
+        send: Callable[[Report], None],
+    ) -> None:
+        self._handlers = handlers
+        self._context = context
+        self._journal = journal
+        self._send = send
+        self._ttr_ms = 0
+        self._running: CurrentTask | None = None
+        self._memory = PeakMemory()
+
+    def extend(self, task: CurrentTask, until_ns: int) -> None:
+        """Gives a task time until then, if it still runs. A thread that it has left behind may ask later."""
+        if task is self._running:
+            extend_cell(self._journal.cells, 0, self._ttr_ms, until_ns)
+
+    def run(self, job: Job) -> None:
+        """Runs all tasks of a Work and marks each in the journal. Sends a report at the end,
+        and every few ms before."""
+        work = job.work
+        count = len(work.bodies)
+        states = self._journal.states(job.states_at, count)
+        tally = Tally(work, self._send, self._memory)
+        self._ttr_ms = work.ttr_ms
+        calls = self._handlers.get(work.handler)
+        if calls is None or work.mode is not Mode.RUN or calls.info.is_async:
+            states[:] = bytes((State.FAILED,)) * count
+            tally.add(0, count, Ended.INVALID, f"handler={work.handler!r} is unknown to this worker")
+            tally.flush(count, time.clock_gettime_ns(BOOT_CLOCK))
+            return
+        if calls.info.memory_bytes:
+            with memory_bound(calls.info.memory_bytes):
+                self._run(job, calls, states, tally)
+        else:
+            self._run(job, calls, states, tally)
+
+    def _run(self, job: Job, calls: Calls, states: memoryview, tally: Tally) -> None:
+        work = job.work
+        count = len(work.bodies)
+        # The loop below uses only local names, because it runs a hundred thousand times a second.
+        clock, boot = time.clock_gettime_ns, BOOT_CLOCK
+        lease, cells = self._journal.lease, self._journal.cells
+        decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
+        latest = work.start_by_ms * 1_000_000 or sys.maxsize
+        started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
+        cells[1] = job.entry << 32 | SOME_POSITION
+        now = clock(boot)
+        flush_at = now + FLUSH_NS
+        position = -1
+        for position, (task_id, body) in enumerate(zip(work.ids, work.bodies, strict=True)):
+            if now >= flush_at:
+                tally.flush(position, now)
+                flush_at = now + FLUSH_NS
+            if now >= lease[0] or now > latest:
+                why = TOO_LATE if now < lease[0] else "the node's lease ran out"
+                tally.add(position, count - position, Ended.NOT_STARTED, why)
+                break
+            # In this order: see Slot.not_started.
+            states[position] = started
+            cells[0] = now
+            try:
+                arguments = decode(body)
+            except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+                states[position] = failed
+                tally.add(position, 1, Ended.INVALID, one_line(error))
+                continue
+            self._running = task = CurrentTask(
+                task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
+            )
+            try:
+                value = new_context().run(call, task, arguments)
+            except AlreadyExecuted:
+                value = None
+            except BaseException as error:  # noqa: BLE001 - SystemExit too: a handler must not end its worker
+                if child:
+                    end_child(error)
+                failure = failure_of(error, calls.is_final, body)
+                states[position] = MARKS[failure.ended]
+                cells[0] = 0
+                tally.add(position, 1, *failure)
+                now = clock(boot)
+                continue
+            if child:
+                end_child()
+            states[position] = finished
+            now = clock(boot)
+            text, note = (None, "") if value is None else encode_result(calls, value)
+            if note:
+                tally.add(position, 1, Ended.DONE, note, results=None if text is None else (text,))
+            elif tally.result(position, text):
+                flush_at = now
+        self._running = None
+        cells[0] = 0
+        tally.flush(count, clock(boot))

@@ -1,0 +1,136 @@
+"""What an I/O worker is running, and how its tasks ended, until that is reported."""
+
+from __future__ import annotations
+
+import os
+import time
+import traceback
+from collections import deque
+from collections.abc import Iterator, Mapping
+from operator import attrgetter
+from typing import NoReturn
+
+import msgspec
+
+from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.worker.causes import Cause
+from oncekeeper.worker.cpu import NULL
+from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
+from oncekeeper.worker.handlers import Calls
+from oncekeeper.worker.messages import Ended, Part, Report, Work
+
+
+class Batch:
+    """A job that this worker is running."""
+
+    __slots__ = ("calls", "entry", "ids", "left", "positions", "states", "work")
+
+    def __init__(self, job: Job, calls: Calls, states: memoryview) -> None:
+        self.work = job.work
+        self.entry = job.entry
+        self.calls = calls
+        self.ids = list(job.work.ids)
+        self.states = states
+        self.left = len(job.work.bodies)  # not reported yet
+        # Several threads may take positions at the same time. ``popleft`` gives each position to one of them.
+        self.positions = deque(range(self.left))
+
+
+class End(msgspec.Struct, frozen=True, gc=False):
+    """How the task at one position of a batch ended. Both times are those of CLOCK_BOOTTIME."""
+
+    batch: Batch
+    position: int
+    started_ns: int
+    ended_ns: int
+    ended: Ended = Ended.DONE
+    text: bytes | None = None
+    error: str = ""
+    trace: str = ""
+    cause: Cause | None = None
+    again_ms: int = 0
+
+
+def leave(error: BaseException) -> NoReturn:
+    """Ends this worker at once, because it cannot report how a task ended. The node reads its marks instead."""
+    try:
+        traceback.print_exception(error)
+    finally:
+        os._exit(1)
+
+
+def reports_of(
+    ended: Mapping[Batch, list[End]], samples: dict[str, tuple[int, int]], memory: dict[str, int]
+) -> Iterator[tuple[Report, ...]]:
+    """Makes the reports of tasks that have ended, in groups that each fit into a frame.
+
+    ``samples``: how long tasks of some handlers have computed. ``memory``: how many bytes one task of some handlers
+    needed. Takes out those that are reported."""
+    epoch_ns = time.time_ns() - time.clock_gettime_ns(BOOT_CLOCK)
+    reports: list[Report] = []
+    size = 0
+    for batch, of_batch in ended.items():
+        for some, some_size in _by_size(of_batch):
+            handler = batch.work.handler
+            measured = *samples.pop(handler, (0, 0)), memory.pop(handler, -1)
+            reports.append(_report(batch.work, some, epoch_ns, measured))
+            size += some_size
+            if size > REPORT_BYTES_MAX:
+                yield tuple(reports)
+                reports, size = [], 0
+    if reports:
+        yield tuple(reports)
+
+
+def _by_size(ends: list[End]) -> Iterator[tuple[list[End], int]]:
+    some: list[End] = []
+    size = 0
+    for end in ends:
+        some.append(end)
+        if end.text is not None or end.error:
+            size += len(end.text or b"") + len(end.error) + len(end.trace)
+            if size > REPORT_BYTES_MAX:
+                yield some, size
+                some, size = [], 0
+    if some:
+        yield some, size
+
+
+def _report(work: Work, ends: list[End], epoch_ns: int, measured: tuple[int, int, int]) -> Report:
+    ends.sort(key=attrgetter("position"))
+    parts: list[Part] = []
+    begin = busy_ns = 0
+    first = last = ends[0]
+    for at, end in enumerate(ends):
+        busy_ns += end.ended_ns - end.started_ns
+        if (
+            end.position - first.position != at - begin
+            or end.ended is not last.ended
+            or end.error != last.error
+            or end.trace != last.trace
+            or end.again_ms != last.again_ms
+        ):
+            parts.append(_part(ends[begin:at]))
+            begin, first = at, end
+        last = end
+    parts.append(_part(ends[begin:] if begin else ends))
+    started_ns = epoch_ns + min(end.started_ns for end in ends)
+    ended_ns = epoch_ns + max(end.ended_ns for end in ends)
+    return Report(
+        work.number,
+        tuple(parts),
+        started_ns // 1_000_000,
+        ended_ns // 1_000_000,
+        busy_ns // 1000,
+        os.getpid(),
+        *measured,
+    )
+
+
+def _part(ends: list[End]) -> Part:
+    first = ends[0]
+    results = None
+    if any(end.text is not None for end in ends):
+        results = tuple(NULL if end.text is None else end.text for end in ends)
+    told = first.error, first.trace, first.cause, first.again_ms
+    return Part(first.position, len(ends), first.ended, results, *told)

@@ -1,0 +1,128 @@
+"""Frames between a node and a worker process: four bytes of length (big-endian), then MessagePack.
+
+A worker runs the user's code, which may write to the worker's socket by mistake. So the node limits and validates
+what it reads, and kills a worker that breaks the format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from oncekeeper.context import TaskProgress
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.worker.messages import HandlerInfo, Report, Work
+from oncekeeper.worker.room import ROOM_MIN
+
+FRAME_BYTES_MAX = 32 * 1024 * 1024
+WORK_BYTES_MAX = 16 * 1024 * 1024  # the bodies of one Work
+WORK_COUNT_MAX = 65_536
+REPORT_BYTES_MAX = 4 * 1024 * 1024  # with more results than this, a report is sent at once
+
+
+class Spec(msgspec.Struct, frozen=True):
+    """The settings that a worker gets on its command line."""
+
+    app_ref: str
+    app_dir: str
+    """The worker runs in this directory, and imports from it."""
+    threads: int
+    async_tasks_max: int
+    memory_bytes_max: int
+    code_dir: str = ""  # deployed code, which is imported before that in app_dir; "": none
+    umask: int = -1  # for the files that handlers make; -1: the node's own
+    program: str = ""  # the worker, if it is not ours
+    kind: str = ""  # "cpu", "io" or "isolated"
+    room: int = ROOM_MIN  # how many synchronous tasks an I/O process runs at once, at least
+    has_outbox: bool = True  # whether it moves rows of the application's outbox, if it is an I/O process
+    has_cpu_workers: bool = True  # otherwise CPU handlers run on threads
+    journal: str = ""
+    fd: int = -1  # the worker's end of the socket pair
+
+
+class Job(msgspec.Struct, frozen=True, array_like=True, tag="job"):
+    """A Work, and where the journal keeps its state bytes."""
+
+    entry: int
+    states_at: int
+    work: Work
+
+
+class Stop(msgspec.Struct, frozen=True, array_like=True, tag="stop"):
+    """Finish all work that was handed over, then exit."""
+
+
+class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
+    """Cancel the coroutine, or interrupt the thread, whose task began in this cell of the journal at that time, if
+    it still runs."""
+
+    cell: int
+    started_ns: int
+
+
+class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
+    pid: int
+    handlers: tuple[HandlerInfo, ...]
+    error: str = ""  # why the application cannot be loaded; then the worker exits
+
+
+class Reported(msgspec.Struct, frozen=True, array_like=True, tag="reported"):
+    reports: tuple[Report, ...]
+    room: int = 0  # how many synchronous tasks may run at once in this process; 0: as many as before
+
+
+class Progressed(msgspec.Struct, frozen=True, array_like=True, tag="progressed"):
+    fence: int
+    id: str  # as people see it
+    progress: TaskProgress
+
+
+class LookAtOutbox(msgspec.Struct, frozen=True, array_like=True, tag="look at outbox"):
+    """Only workers in Python get it."""
+
+
+class OutboxSeen(msgspec.Struct, frozen=True, array_like=True, tag="outbox seen"):
+    found: OutboxLook | None  # None: the application has no outbox
+
+
+Down = Job | Cancel | Stop | LookAtOutbox
+Told = Reported | Progressed | OutboxSeen
+Up = Hello | Told
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+class BrokenFrame(Exception):
+    """The bytes that were received are not in the format of frames."""
+
+
+def encode(message: Down | Up) -> bytearray:
+    buffer = bytearray(4)
+    _encoder.encode_into(message, buffer, 4)
+    buffer[:4] = (len(buffer) - 4).to_bytes(4, "big")
+    return buffer
+
+
+class Frames:
+    """Cuts a byte stream into the payloads of frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        buffer = self._buffer
+        buffer += data
+        at = 0
+        try:
+            while len(buffer) - at >= 4:
+                length = int.from_bytes(buffer[at : at + 4], "big")
+                if length > FRAME_BYTES_MAX:
+                    raise BrokenFrame(f"a frame of {length} bytes exceeds frame_bytes_max={FRAME_BYTES_MAX}")
+                if len(buffer) - at - 4 < length:
+                    return
+                payload = bytes(memoryview(buffer)[at + 4 : at + 4 + length])
+                at += 4 + length
+                yield payload
+        finally:
+            del buffer[:at]

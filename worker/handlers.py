@@ -1,0 +1,158 @@
+"""Turns each handler of the application into a few functions that the worker's loop can call directly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from oncekeeper import context
+from oncekeeper.app import App
+from oncekeeper.context import NOTHING_BEFORE, CurrentTask, TasksBefore
+from oncekeeper.declarations.hooks import Around
+from oncekeeper.declarations.limits import QueueLimit
+from oncekeeper.dedup.ids import MixedIds
+from oncekeeper.endpoint import Endpoint
+from oncekeeper.foreign import Embedded
+from oncekeeper.handlers import Handler, decisive
+from oncekeeper.worker.failures import one_line
+from oncekeeper.worker.messages import HandlerInfo, Work
+from oncekeeper.worker.owning import NO_RESULT, AttemptRunner, Noted
+from oncekeeper.worker.takes import digest_of
+
+
+class Calls(msgspec.Struct, frozen=True):
+    """The functions of one handler."""
+
+    info: HandlerInfo
+    decode: Callable[[bytes], Any]  # raises if the body does not fit the handler's types
+    run: Callable[[CurrentTask, Any], Any]  # gets what decode returned; returns an awaitable if info.is_async
+    check: Callable[..., bool | None]  # as Handler.check; blocks
+    encode: Callable[[object], bytes]
+    is_final: Callable[[BaseException], bool]  # as Handler.is_final
+    check_waits: bool = True
+    """Whether a check is asked about a task in doubt, for which this process must have ended."""
+
+
+def calls_of_app(app: App) -> dict[str, Calls]:
+    queues = tuple(app.queues.values())
+    return {name: calls_of(handler, queues, app.name) for name, handler in app.handlers.items()}
+
+
+def calls_of(handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "") -> Calls:
+    told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
+    info = msgspec.structs.replace(told, queues=queues, app=app, takes=digest_of(handler.function))
+    decode: Callable[[bytes], Any] = handler.signature.decode
+    check: Callable[..., bool | None] = handler.check
+    run = _run_async(handler) if handler.is_async else _run(handler)
+    code = getattr(handler.function, "foreign", None)
+    is_plain = handler.delayed_function is None and not handler.keep_result
+    if isinstance(code, Embedded) and handler.strategy in (None, code) and is_plain:
+        # The arguments stay a text, because turning them into Python's objects and back takes longer than the call.
+        decode, run, check = handler.signature.text, code.run, partial(_check_text, handler)
+    if handler.middleware:
+        run = _around_async(handler, run) if handler.is_async else _around(handler, run)
+    attempts = AttemptRunner(handler, run, check)
+    run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
+    # Nothing of an endpoint's task stays in this process when its request is cancelled.
+    check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
+    return Calls(info, decode, run, check, handler.encode_result, handler.is_final, check_waits)
+
+
+def _check_text(
+    handler: Handler, task: CurrentTask, text: bytes, wait: Callable[..., Any] | None = None
+) -> bool | None:
+    return handler.check(task, handler.signature.decode(text), wait)
+
+
+def _run(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
+    function, enter, has_run = handler.function, context.enter, handler.has_run
+    delayed = handler.delayed_function or function
+
+    def plain(task: CurrentTask, arguments: Any) -> Any:
+        enter(task)  # need not be undone, because the worker calls this in a context for this task alone
+        try:
+            value = (delayed if task.due_ms else function)(*arguments.args, **arguments.kwargs)
+            return value if value is None else has_run(value)
+        except BaseExceptionGroup as group:
+            error = decisive(group)
+        raise error
+
+    def recorded(task: CurrentTask, arguments: Any) -> Any:
+        try:
+            with (running := handler.running(task)):
+                value = handler.run(arguments, task.due_ms)
+            return Noted(value, running.note) if running.note else value
+        except BaseExceptionGroup as group:
+            error = decisive(group)
+        raise error
+
+    return plain if handler.strategy is None else recorded
+
+
+def _run_async(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
+    async def run(task: CurrentTask, arguments: Any) -> Any:
+        try:
+            with (running := handler.running(task)):
+                value = handler.has_run(await handler.run(arguments, task.due_ms))
+            return Noted(value, running.note) if running.note else value
+        except BaseExceptionGroup as group:
+            error = decisive(group)
+        raise error
+
+    return run
+
+
+def _around(handler: Handler, run: Callable[[CurrentTask, Any], Any]) -> Callable[[CurrentTask, Any], Any]:
+    def wrapped(task: CurrentTask, arguments: Any) -> Any:
+        context.enter(task)
+        with Around(handler.middleware, task):
+            return run(task, arguments)
+
+    return wrapped
+
+
+def _around_async(
+    handler: Handler, run: Callable[[CurrentTask, Any], Any]
+) -> Callable[[CurrentTask, Any], Any]:
+    async def wrapped(task: CurrentTask, arguments: Any) -> Any:
+        context.enter(task)
+        with Around(handler.middleware, task):
+            return await run(task, arguments)
+
+    return wrapped
+
+
+def task_fields(work: Work) -> tuple[str, int, int, str, int, int, str, TasksBefore, str]:
+    """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work."""
+    after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
+    before = TasksBefore(after, work.failed) if after else NOTHING_BEFORE
+    return (
+        work.handler,
+        work.fence,
+        work.attempt,
+        work.queue,
+        work.due_ms,
+        work.ttr_ms,
+        work.traceparent,
+        before,
+        work.tracestate,
+    )
+
+
+def encode_result(calls: Calls, value: object) -> tuple[bytes | None, str]:
+    """Returns the result as JSON, and a note, for example why the result cannot be kept.
+    The task is done in any case."""
+    if value is None:
+        return None, ""
+    if isinstance(value, Noted):
+        if value.value is NO_RESULT:
+            return None, value.note
+        text, dropped = encode_result(calls, value.value)
+        return (text, dropped) if dropped else (text or b"null", value.note)
+    try:
+        return calls.encode(value), ""
+    except BaseException as error:  # noqa: BLE001 - UnencodableResult, or whatever a foreign type raises
+        return None, f"the result was dropped: {one_line(error)}"

@@ -1,0 +1,377 @@
+"""The I/O worker: runs synchronous handlers and checks on threads, and asynchronous handlers on the event loop.
+
+The event loop reads jobs and sends reports. The threads are in worker/threads.py.
+
+Whatever a handler returns, raises or does to the event loop, the node gets the right end of its task. If a report
+cannot be sent, the process exits at once (``leave``), and the node reads the marks in the journal instead.
+
+A coroutine is cancelled at its time-to-run, and a thread is interrupted, but this does not end its task. What the
+handler has left behind could still take effect after a check had said "no effect". So the task ends with this
+process, which the node kills when its other tasks have ended (node/pools/supervisor.py). These may run for hours.
+So the task is reported earlier if no check waits for that, and nothing that it has started is at work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from contextvars import Context
+from typing import Any
+
+from msgspec.structs import replace
+
+from oncekeeper.context import CurrentTask, running_task
+from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.worker.ends import Batch, End, leave, reports_of
+from oncekeeper.worker.failures import MARKS, failure_of, one_line
+from oncekeeper.worker.forks import end_child, forked
+from oncekeeper.worker.frames import Job
+from oncekeeper.worker.handlers import Calls, encode_result, task_fields
+from oncekeeper.worker.left_behind import LeftBehind
+from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report
+from oncekeeper.worker.room import Room, SharedMemory
+from oncekeeper.worker.threads import HandlerThreads
+from oncekeeper.worker.work_journal import (
+    CELL_COUNT,
+    THREAD_CELLS,
+    State,
+    WorkerJournal,
+    extend_cell,
+)
+
+MEASURE_S = 0.05
+PULSE_S = 1.0
+DOUBT_LOOK_S = (
+    2.0  # how often to look whether an interrupted task can be reported. Mostly the process ends before
+)
+LOOK_S = 0.001  # how soon a task is noticed that keeps others waiting
+
+
+class HandlerTask(asyncio.Task[None]):
+    """An asyncio task that only its own handler can cancel. Other handlers may try to, for example by cancelling
+    all tasks of the event loop."""
+
+    its: CurrentTask | None = None
+    ttr_ms = 0
+    is_disturbed = False  # another handler tried to cancel it, and may have cancelled what it waits for
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        caller = running_task()
+        if caller is None or caller is self.its:
+            return super().cancel(msg)
+        self.is_disturbed = True
+        return False
+
+
+class InOutRunner:
+    """Runs jobs, each task in a copy of ``context``. ``send`` is called with the reports,
+    on the event loop's thread."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        handlers: Mapping[str, Calls],
+        context: Context,
+        journal: WorkerJournal,
+        send: Callable[[tuple[Report, ...], int], None],
+        threads_max: int,
+        async_tasks_max: int,
+        memory_bytes_max: int,
+        room_min: int,
+    ) -> None:
+        self._handlers = handlers
+        self._context = context
+        self._journal = journal
+        self._send = send
+        self._loop = loop
+        self._ended: deque[End] = deque()
+        self._waking = False
+        self._room = Room(threads_max, memory_bytes_max, room_min)
+        self._threads = HandlerThreads(
+            context, journal, self._room, self._wait, self._ended, self._tell, self._on_doubt
+        )
+        self._left_behind = LeftBehind()
+        self._left_behind.watch(loop)
+        self._looking = False
+        self._measured_s = 0.0  # when the room was measured last; 0: it is not measured now
+        self._computed_s = 0.0  # processor time of this process until then
+        self._memory = SharedMemory(rss_bytes(os.getpid()))
+        self._waiting: deque[Batch] = deque()  # with coroutines that have not started
+        self._free_cells = list(range(CELL_COUNT - 1, CELL_COUNT - 1 - async_tasks_max, -1))
+        self._coroutines: dict[int, asyncio.Task[None]] = {}  # by cell
+        self._cancelled: set[int] = set()  # cells of coroutines that have exceeded their time-to-run
+        self._doubts: list[tuple[CurrentTask, End]] = []  # interrupted, ended, and not reported
+        self._batches: set[Batch] = set()
+        self._busy = threading.Event()  # set while there are batches
+        threading.Thread(target=self._beat, name="pulse", daemon=True).start()
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    async def drained(self) -> None:
+        await self._idle.wait()
+
+    def submit(self, job: Job) -> None:
+        work = job.work
+        count = len(work.bodies)
+        states = self._journal.states(job.states_at, count)
+        calls = self._handlers.get(work.handler)
+        if calls is None:
+            states[:] = bytes((State.FAILED,)) * count
+            error = f"handler={work.handler!r} is unknown to this worker"
+            now_ms = time.time_ns() // 1_000_000
+            part = Part(0, count, Ended.INVALID, None, error)
+            self._send((Report(work.number, (part,), now_ms, now_ms, 0, os.getpid()),), 0)
+            return
+        batch = Batch(job, calls, states)
+        if not self._batches:
+            self._journal.beat()
+            self._busy.set()
+        self._batches.add(batch)
+        self._idle.clear()
+        if work.mode is Mode.VALIDATE:
+            self._ended.extend(self._validated(batch, position) for position in range(count))
+            self.flush()
+            return
+        self._memory.begins(work.handler if work.mode is Mode.RUN else "")
+        if work.mode is Mode.RUN and calls.info.is_async:
+            self._waiting.append(batch)
+            self._start_coroutines()
+        else:
+            is_waiting = self._threads.submit(batch)
+            if is_waiting and not self._looking:
+                self._looking = True
+                self._loop.call_later(LOOK_S, self._look)
+        if not self._measured_s:
+            self._measure()
+
+    def _beat(self) -> None:
+        """Tells the node that threads of this process can run Python code (node/pools/slot.py)."""
+        while self._busy.wait():
+            self._journal.beat()
+            time.sleep(PULSE_S)
+
+    def _measure(self) -> None:
+        """Adapts the room for synchronous tasks to what those that run now need, and tells it to the node."""
+        self._journal.turn()
+        before_s, computed_s = self._measured_s, self._computed_s
+        self._measured_s, self._computed_s = time.monotonic(), time.process_time()
+        if before_s:
+            room = self._room.tasks
+            took_s = self._measured_s - before_s
+            # This thread should have been here after MEASURE_S. The time that it had to wait longer, for the
+            # interpreter or for a processor, counts as used: more tasks would only make it worse.
+            share = (self._computed_s - computed_s + took_s - MEASURE_S) / took_s
+            threads = self._threads.running
+            running = threads + len(self._coroutines)
+            self._room.measured(threads, share, self._memory.measured(running, rss_bytes(os.getpid())))
+            if self._room.tasks != room:
+                self._send((), self._room.tasks)
+            if not running and self._room.is_least:
+                self._measured_s = 0.0
+                return
+        self._loop.call_later(MEASURE_S, self._measure)
+
+    def _look(self) -> None:
+        """Lets waiting tasks run beside slow ones, and reports what has ended before a slow one."""
+        self._looking = self._threads.look()
+        if self._looking:
+            self._loop.call_later(LOOK_S, self._look)
+        self.flush()
+
+    def _wait(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Runs an async check on the event loop of the handlers,
+        because it may use the same client objects as they do."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    # --- coroutines --------------------------------------------------------------------------------------------
+
+    def _start_coroutines(self) -> None:
+        while self._waiting and self._free_cells:
+            batch = self._waiting[0]
+            position = batch.positions.popleft()
+            if not batch.positions:
+                self._waiting.popleft()
+            cell = self._free_cells.pop()
+            coroutine = self._run_coroutine(batch, position, cell)
+            self._coroutines[cell] = HandlerTask(coroutine, loop=self._loop, context=self._context.copy())
+
+    async def _run_coroutine(self, batch: Batch, position: int, cell: int) -> None:
+        try:
+            end = await self._await(batch, position, cell)
+            del self._coroutines[cell]
+            self._free_cells.append(cell)
+            if end is not None:
+                self._ended.append(end)
+            if not self._waking:
+                self._waking = True
+                self._loop.call_soon(self.flush)
+            if self._waiting:
+                self._start_coroutines()
+        except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
+            leave(error)
+
+    async def _await(self, batch: Batch, position: int, cell: int) -> End | None:
+        """Runs a task. Returns None if it was cancelled, and so is in doubt."""
+        begun = self._begin(batch, position, cell)
+        if isinstance(begun, End):
+            return begun
+        task, arguments, started_ns = begun
+        mine = asyncio.current_task()
+        assert isinstance(mine, HandlerTask)
+        mine.its, mine.ttr_ms = task, batch.work.ttr_ms
+        try:
+            value = await batch.calls.run(task, arguments)
+        except BaseException as error:  # noqa: BLE001 - as above, and a CancelledError of the handler's own making
+            if forked:
+                end_child(error)
+            if mine.is_disturbed and issubclass(type(error), asyncio.CancelledError):
+                # Another handler cancelled what this one waited for. So the error does not say that nothing took
+                # effect. The task is in doubt at its time-to-run.
+                while cell not in self._cancelled:
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await self._loop.create_future()
+            if cell not in self._cancelled:
+                return self._raised(batch, position, cell, started_ns, error)
+        if forked:
+            end_child()
+        if cell not in self._cancelled:
+            return self._returned(batch, position, cell, started_ns, value)
+        # Neither a return nor an error of this handler says whether it took effect. Its mark stays "started".
+        self._cancelled.discard(cell)
+        self._journal.cells[2 * cell] = 0  # so the node kills the process without waiting for it
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        self._on_doubt(task, End(batch, position, started_ns, now, Ended.TIMED_OUT))
+        return None
+
+    def cancel(self, cell: int, started_ns: int) -> None:
+        """Cancels the coroutine, or interrupts the thread, whose task began in this cell at that time, if it still
+        runs."""
+        if cell < THREAD_CELLS:
+            self._threads.interrupt(cell, started_ns)
+        elif cell in self._coroutines and self._journal.cells[2 * cell] == started_ns:
+            self._cancelled.add(cell)
+            self._coroutines[cell].cancel()
+
+    def extend(self, task: CurrentTask, until_ns: int) -> None:
+        """Gives a running task time until then. May be called by any thread."""
+        if self._threads.extend(task, until_ns):
+            return
+        for cell, running in list(self._coroutines.items()):
+            if isinstance(running, HandlerTask) and running.its is task:
+                extend_cell(self._journal.cells, cell, running.ttr_ms, until_ns)
+
+    # --- tasks that were interrupted ---------------------------------------------------------------------------
+
+    def _on_doubt(self, task: CurrentTask, end: End) -> None:
+        """Takes a task whose handler has ended after it was interrupted. May be called by any thread."""
+        if not end.batch.calls.check_waits:
+            self._loop.call_soon_threadsafe(self._keep_doubt, task, end, context=Context())
+
+    def _keep_doubt(self, task: CurrentTask, end: End) -> None:
+        if not self._doubts:
+            self._loop.call_later(DOUBT_LOOK_S, self._tell_doubts)
+        self._doubts.append((task, end))
+
+    def _tell_doubts(self) -> None:
+        try:
+            is_at_work = self._left_behind.look()
+        except OSError:  # for example, no descriptor is free: look again later
+            self._loop.call_later(DOUBT_LOOK_S, self._tell_doubts)
+            return
+        doubts, self._doubts = self._doubts, []
+        for task, end in doubts:
+            if is_at_work(task, end.started_ns):
+                self._keep_doubt(task, end)
+                continue
+            is_late = 0 < task.ttr_ms * 1_000_000 <= end.ended_ns - end.started_ns
+            error = f"stopped at its time-to-run of {task.ttr_ms} ms" if is_late else "stopped while it ran"
+            self._ended.append(replace(end, error=error))
+        self.flush()
+
+    # --- one task ----------------------------------------------------------------------------------------------
+
+    def _begin(self, batch: Batch, position: int, cell: int) -> tuple[CurrentTask, object, int] | End:
+        """Checks the lease, marks the start and decodes the body. Returns an End if the task may not start."""
+        work = batch.work
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        if now >= self._journal.lease[0]:
+            return End(batch, position, now, now, Ended.NOT_STARTED, None, "the node's lease ran out")
+        if work.start_by_ms and now > work.start_by_ms * 1_000_000:
+            return End(batch, position, now, now, Ended.NOT_STARTED, None, TOO_LATE)
+        cells = self._journal.cells
+        cells[2 * cell + 1] = batch.entry << 32 | position
+        cells[2 * cell] = now
+        batch.states[position] = State.STARTED
+        try:
+            arguments = batch.calls.decode(work.bodies[position])
+        except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+            batch.states[position] = State.FAILED
+            cells[2 * cell] = 0
+            return End(batch, position, now, now, Ended.INVALID, None, one_line(error))
+        return CurrentTask(batch.ids[position], *task_fields(work)), arguments, now
+
+    def _returned(self, batch: Batch, position: int, cell: int, started_ns: int, value: Any) -> End:
+        batch.states[position] = State.FINISHED
+        self._journal.cells[2 * cell] = 0
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        text, dropped = encode_result(batch.calls, value)
+        return End(batch, position, started_ns, now, Ended.DONE, text, dropped)
+
+    def _raised(self, batch: Batch, position: int, cell: int, started_ns: int, error: BaseException) -> End:
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        ended, line, trace, cause, again_ms = failure_of(
+            error, batch.calls.is_final, batch.work.bodies[position]
+        )
+        batch.states[position] = MARKS[ended]
+        self._journal.cells[2 * cell] = 0
+        return End(batch, position, started_ns, now, ended, None, line, trace, cause, again_ms)
+
+    def _validated(self, batch: Batch, position: int) -> End:
+        try:
+            batch.calls.decode(batch.work.bodies[position])
+        except BaseException as error:  # noqa: BLE001 - as in _begin
+            return End(batch, position, 0, 0, Ended.INVALID, None, one_line(error))
+        return End(batch, position, 0, 0)
+
+    # --- reports -----------------------------------------------------------------------------------------------
+
+    def _tell(self) -> None:
+        """Wakes the event loop from another thread, to report the tasks that have ended.
+
+        ``_waking`` is read after the tasks were added to ``_ended``, and cleared
+        before ``_flush`` empties it, so no end is missed.
+        """
+        if not self._waking:
+            self._waking = True
+            with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
+                self._loop.call_soon_threadsafe(self.flush)
+
+    def flush(self) -> None:
+        """Reports the tasks that have ended. Runs on the event loop's thread. An extra call does no harm."""
+        try:
+            self._flush()
+        except BaseException as error:  # noqa: BLE001 - as in _run_thread
+            leave(error)
+
+    def _flush(self) -> None:
+        self._waking = False
+        if not self._ended:
+            return
+        ended: dict[Batch, list[End]] = {}
+        for _ in range(len(self._ended)):
+            end = self._ended.popleft()
+            ended.setdefault(end.batch, []).append(end)
+        for reports in reports_of(ended, self._threads.samples, self._memory.needed):
+            self._send(reports, 0)
+        for batch, ends in ended.items():
+            batch.left -= len(ends)
+            if batch.left == 0:
+                self._batches.discard(batch)
+        if not self._batches:
+            self._busy.clear()
+            self._idle.set()

@@ -1,0 +1,391 @@
+"""The main program of a worker process. node/pools/process.py starts it.
+
+When it begins, the slot's former process and all its children are gone. It will die with its parent, the reaper
+(worker/reaper.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import gc
+import inspect
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import Context
+from pathlib import Path
+from typing import NoReturn, cast
+
+import msgspec
+
+from oncekeeper import foreign
+from oncekeeper.app import App
+from oncekeeper.client import Client
+from oncekeeper.context import CurrentTask, TaskProgress
+from oncekeeper.declarations.hooks import Hook
+from oncekeeper.declarations.includes import import_trace
+from oncekeeper.errors import ApplicationError
+from oncekeeper.loading import load_app
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.submits import inherited
+from oncekeeper.worker.cpu import CpuRunner
+from oncekeeper.worker.ends import leave
+from oncekeeper.worker.failures import one_line, short_trace
+from oncekeeper.worker.forks import (
+    Threads,
+    end_child,
+    end_children_of_steps,
+    forked,
+    watch_forks,
+)
+from oncekeeper.worker.frames import (
+    Cancel,
+    Down,
+    Frames,
+    Hello,
+    Job,
+    OutboxSeen,
+    Progressed,
+    Reported,
+    Spec,
+    Stop,
+    Up,
+    encode,
+)
+from oncekeeper.worker.handlers import Calls, calls_of_app
+from oncekeeper.worker.io import HandlerTask, InOutRunner
+from oncekeeper.worker.loops import loop_of_thread, share
+from oncekeeper.worker.messages import Report
+from oncekeeper.worker.output import logging_to_node, own_folders, redirect_output
+from oncekeeper.worker.owning import hosts
+from oncekeeper.worker.results import KeptResults
+from oncekeeper.worker.setup import (
+    as_a_worker,
+    call_hook,
+    call_stop_hooks,
+    task_context,
+    with_own_app_context,
+)
+from oncekeeper.worker.work_journal import WorkerJournal
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+RECEIVE_BYTES = 256 * 1024
+NO_APPLICATION = 3  # exit status
+CLEAN_UP_S = 5.0  # how long the application's own functions may take at the end
+PROGRESS_PER_S = 20.0  # messages about progress that a worker sends, and
+PROGRESS_SPARE = 100.0  # how many more at once
+
+
+def leave_stopping_to_the_node() -> None:
+    """Ignores SIGINT and SIGTERM, which a terminal or a service manager may send to every process of a node.
+
+    The node gets them, too, and lets us finish the running tasks. We do not use SIG_IGN: programs that a
+    task starts would inherit it, and the task could not end them by ``terminate()``. In a forked child
+    the signals work as usual.
+    """
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)
+        signal.siginterrupt(number, False)
+
+    def let_signals_in() -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+
+    def end_by_signals_again() -> None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        let_signals_in()
+
+    os.register_at_fork(
+        # Block the signals until the child has its own signal handlers. Otherwise it would ignore an early signal.
+        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS),
+        after_in_parent=let_signals_in,
+        after_in_child=end_by_signals_again,
+    )
+
+
+def die_before_the_node() -> None:
+    """Asks the kernel to kill this process rather than the node if the machine runs out of memory (proc(5))."""
+    with contextlib.suppress(OSError, ValueError):  # a sandbox without this file
+        score = Path("/proc/self/oom_score_adj")
+        score.write_text(str(min(1000, int(score.read_text()) + 500)))
+
+
+class Assistant:
+    """Does for running tasks what they ask for (``context.Steward``)."""
+
+    def __init__(
+        self, extend: Callable[[CurrentTask, int], None], send: Callable[[Progressed], object]
+    ) -> None:
+        self._extend = extend
+        self._send = send
+        self._spare = PROGRESS_SPARE
+        self._told_s = 0.0
+
+    def extend(self, task: CurrentTask, until_ns: int) -> None:
+        if not forked:  # a forked child has no access to the work journal
+            self._extend(task, until_ns)
+
+    def progress(self, task: CurrentTask, progress: TaskProgress) -> None:
+        now_s = time.monotonic()
+        self._spare = min(PROGRESS_SPARE, self._spare + (now_s - self._told_s) * PROGRESS_PER_S)
+        self._told_s = now_s
+        # A task may tell its progress in a tight loop. Then most of it is dropped, but never the end.
+        if not forked and (self._spare >= 1 or 0 < progress.total == progress.done):
+            self._spare -= 1
+            # If the node is gone, the handler must not fail because of it: its effect may have happened.
+            with contextlib.suppress(OSError):
+                self._send(Progressed(task.fence, task.id_text, progress))
+
+
+class CpuWorker:
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._lock = threading.Lock()  # a handler's threads may tell progress
+        self._decode = msgspec.msgpack.Decoder(Down).decode
+
+    def send(self, message: Up) -> None:
+        with self._lock:
+            self._sock.sendall(encode(message))
+
+    def serve(self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal) -> None:
+        runner = CpuRunner(handlers, context, journal, lambda report: self.send(Reported((report,))))
+        hosts[-1].steward = Assistant(runner.extend, self.send)
+        frames = Frames()
+        while data := self._sock.recv(RECEIVE_BYTES):
+            for payload in frames.feed(data):
+                message = self._decode(payload)
+                if isinstance(message, Stop):
+                    return
+                if isinstance(message, Job):
+                    runner.run(message)
+
+
+class InOutWorker(asyncio.Protocol):
+    """The I/O worker's side of the socket, on the event loop."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        make_runner: Callable[[Callable[[tuple[Report, ...], int], None]], InOutRunner],
+        look_at_outbox: Callable[[], OutboxLook] | None = None,
+    ) -> None:
+        self._look_at_outbox = look_at_outbox
+        self.runner = make_runner(self.send)
+        self._closed = loop.create_future()
+        self._lost = loop.create_future()
+        self._frames = Frames()
+        self._decode = msgspec.msgpack.Decoder(Down).decode
+        self._transport: asyncio.Transport | None = None
+
+    async def serve(self, sock: socket.socket) -> None:
+        """Runs the jobs that the node sends. After a Stop it finishes them,
+        sends the last reports and closes the socket."""
+        await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=sock)
+        await self._closed
+        await self.runner.drained()
+        if self._transport is not None:
+            self._transport.close()
+            await self._lost
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
+
+    def send(self, reports: tuple[Report, ...], room: int) -> None:
+        self.send_message(Reported(reports, room))
+
+    def send_message(self, message: Up) -> None:
+        if self._transport is not None:
+            self._transport.write(encode(message))
+
+    def data_received(self, data: bytes) -> None:
+        for payload in self._frames.feed(data):
+            message = self._decode(payload)
+            if isinstance(message, Job):
+                self.runner.submit(message)
+            elif isinstance(message, Cancel):
+                self.runner.cancel(message.cell, message.started_ns)
+            elif isinstance(message, Stop):
+                self._close()
+            elif self._look_at_outbox is None:
+                self.send_message(OutboxSeen(None))
+            else:
+                threading.Thread(
+                    target=self._tell_of_outbox, args=(self._look_at_outbox,), daemon=True
+                ).start()
+
+    def _tell_of_outbox(self, look: Callable[[], OutboxLook]) -> None:
+        self._closed.get_loop().call_soon_threadsafe(self.send_message, OutboxSeen(look()))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._closed.done():
+            os._exit(1)  # the node is gone, or has closed the connection: no more tasks may start
+        if not self._lost.done():
+            self._lost.set_result(None)
+
+    def _close(self) -> None:
+        if not self._closed.done():
+            self._closed.set_result(None)
+
+
+def serve_inout(
+    loop: asyncio.AbstractEventLoop,
+    sock: socket.socket,
+    handlers: Mapping[str, Calls],
+    context: Context,
+    journal: WorkerJournal,
+    spec: Spec,
+    look_at_outbox: Callable[[], OutboxLook] | None = None,
+) -> None:
+    """Runs the event loop until the node sends a Stop. It continues
+    when a handler stops the loop or raises out of it."""
+    loop.set_default_executor(Threads())
+    loop.call_soon(end_children_of_steps)
+    worker = InOutWorker(
+        loop,
+        lambda send: InOutRunner(
+            loop,
+            handlers,
+            context,
+            journal,
+            send,
+            spec.threads,
+            spec.async_tasks_max,
+            spec.memory_bytes_max,
+            spec.room,
+        ),
+        look_at_outbox,
+    )
+    hosts[-1].steward = Assistant(
+        worker.runner.extend, lambda message: loop.call_soon_threadsafe(worker.send_message, message)
+    )
+    serving = HandlerTask(worker.serve(sock), loop=loop)
+    serving.add_done_callback(lambda _: loop.stop())
+    while not serving.done():
+        # A handler may call loop.stop(). And asyncio also raises a SystemExit or KeyboardInterrupt of a task out of
+        # run_forever(). In both cases the loop continues where it was. Then it reports ended tasks again, because
+        # a signal handler of the application may have raised while a report was being sent.
+        try:
+            loop.run_forever()
+        except (SystemExit, KeyboardInterrupt) as error:
+            if forked:
+                end_child(error)
+            loop.call_soon(worker.runner.flush)
+    serving.result()
+
+
+def main(text: str) -> None:
+    spec = msgspec.json.decode(text, type=Spec)
+    leave_stopping_to_the_node()
+    os.set_inheritable(spec.fd, False)
+    sock = socket.socket(fileno=spec.fd)
+    journal = WorkerJournal(spec.journal)
+    die_before_the_node()
+    errors = redirect_output()
+    inherited.pass_on()  # before the import, at which the application may keep a method of a pool
+    try:
+        with logging_to_node(errors) as when_loaded:
+            app = load_deployed(spec.app_ref, spec.app_dir, spec.code_dir)
+            when_loaded(own_folders(app, spec.app_ref))
+            loop = choose_loop(app, spec)
+            # The I/O processes run all checks. And they are the first, so the node does not start without this
+            # code.
+            foreign.load(
+                handler.function for handler in app.handlers.values() if spec.kind in ("io", handler.kind)
+            )
+            for hook in app.start_hooks:
+                call_hook(hook, loop)
+        refuse_green_threads(app, spec)
+        handlers = {name: with_own_app_context(calls) for name, calls in calls_of_app(app).items()}
+    except BaseException as error:  # noqa: BLE001 - tell the node any error of the application's modules, and exit
+        sock.sendall(encode(Hello(os.getpid(), (), why_not_loaded(error))))
+        os._exit(NO_APPLICATION)
+    # Imported objects live until the process ends, so the garbage collector need not look at them again.
+    gc.collect()
+    gc.freeze()
+    sock.sendall(encode(Hello(os.getpid(), tuple(calls.info for calls in handlers.values()))))
+    if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
+        threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
+    context = task_context()
+    watch_forks(sock)
+    with as_a_worker(KeptResults(Client, app.handlers)):
+        try:
+            if spec.kind == "io":
+                look_at_outbox = app.outbox.look if app.outbox else None
+                serve_inout(loop, sock, handlers, context, journal, spec, look_at_outbox)
+            else:
+                with contextlib.suppress(
+                    OSError
+                ):  # the node is gone, or a handler has closed our socket: exit
+                    CpuWorker(sock).serve(handlers, context, journal)
+        except BaseException as error:  # noqa: BLE001 - a signal handler of the application raised it between two tasks
+            leave(error)
+        end(app.stop_hooks, loop)
+
+
+def choose_loop(app: App, spec: Spec) -> asyncio.AbstractEventLoop:
+    """Returns the event loop for the application's async functions, and sets it for this thread. Call it after the
+    import, which may have taken a loop, or chosen another kind of loop."""
+    loop = loop_of_thread()
+    functions = [*app.start_hooks, *(each.check_function for each in app.handlers.values())]
+    functions += (each.function for each in app.handlers.values())
+    if loop is not None and spec.kind == "io" and not any(map(inspect.iscoroutinefunction, functions)):
+        share(loop, is_served=False)  # it is left to the synchronous handlers
+        loop = None
+    loop = loop or asyncio.new_event_loop()
+    if spec.kind == "io":
+        share(loop, is_served=True)
+    asyncio.set_event_loop(loop)
+    return loop
+
+
+def refuse_green_threads(app: App, spec: Spec) -> None:
+    """Raises ApplicationError if the application needs threads, and has replaced them by greenlets. Its tasks would
+    hang, because the worker's threads wait in calls that let no other greenlet run."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library, call = "gevent", "patch_all"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library, call = "eventlet", "monkey_patch"
+    else:
+        return
+    on_threads = ("io",) if spec.has_cpu_workers else ("io", "cpu")
+    for name, handler in app.handlers.items():
+        if handler.on_doubt == "check" or (handler.kind in on_threads and not handler.is_async):
+            raise ApplicationError(
+                f"{library} has replaced Python's threads, and {name} needs real ones. Call {call}() only in a "
+                f"module that workers do not import, or call {call}(thread=False)"
+            )
+
+
+def load_deployed(app_ref: str, app_dir: str, code_dir: str) -> App:
+    """Imports the application. ``code_dir``: deployed code, which comes before that in ``app_dir``; "": none."""
+    if code_dir:
+        sys.path.insert(0, app_dir)
+    return load_app(app_ref, code_dir or app_dir or None)
+
+
+def why_not_loaded(error: BaseException) -> str:
+    trace = import_trace(error) if isinstance(error, ApplicationError) else short_trace(error)
+    return f"{one_line(error)}\n{trace}".rstrip()
+
+
+def end(hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop) -> NoReturn:
+    """Lets the application clean up, and ends this process, even if that hangs."""
+    watchdog = threading.Timer(CLEAN_UP_S, os._exit, (0,))
+    watchdog.daemon = True
+    watchdog.start()
+    call_stop_hooks(
+        hooks, asyncio.new_event_loop() if loop.is_closed() else loop
+    )  # a CPU handler may close it
+    with contextlib.suppress(BaseException):
+        atexit._run_exitfuncs()
+    with contextlib.suppress(Exception):  # a handler may have closed or replaced stdout
+        sys.stdout.flush()
+    # Do not end by returning: Python would wait for a handler's thread that does not end.
+    os._exit(0)

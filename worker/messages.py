@@ -1,0 +1,224 @@
+"""The messages between the coordinator and the worker pools.
+
+Work is handed over in batches and reported in batches. A ``Work`` has neighbouring tasks of one claim, with the
+same handler, fence and attempt. Positions inside a Work are 0 .. len(bodies) - 1, in the order of its ids.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.declarations.limits import QueueLimit
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
+from oncekeeper.text.cutting import cut, cut_start
+from oncekeeper.worker.causes import Cause
+
+ERROR_CHARS_MAX = 500
+TRACE_CHARS_MAX = 4000
+# Workers may be programs of others. Decoding refuses numbers that would stop the node further on.
+Count = Annotated[int, Meta(ge=0, le=2**47)]
+"""Also for milliseconds of the epoch: until the year 6429."""
+
+
+class Mode(IntEnum):
+    RUN = 1
+    CHECK = 2  # run the handler's check: has the task taken effect already?
+    VALIDATE = 3  # only decode the body to the handler's types
+
+
+class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
+    """What a node must know of a handler. Workers tell it, because only they import the application."""
+
+    name: str
+    kind: Annotated[str, Meta(pattern="^(cpu|io|isolated|pulled)$")]
+    length: Annotated[str, Meta(pattern="^(short|long)$")]
+    is_async: bool
+    ttr_ms: Count
+    retries: Count
+    retry_delay_ms: Count
+    retry_delay_ms_max: Count
+    on_doubt: Annotated[str, Meta(pattern="^(rerun|check|skip|hold)$")]
+    queue: str
+    schedule: str = ""  # a cron line, or "every 10s", if the code declares one
+    tz: str = ""
+    catch_up: str = "latest"
+    priority: int = 0
+    concurrency: int = 0  # how many of its tasks may run at once in the whole cluster; 0: any number
+    starts: int = 0  # how many may start in any ``window_ms``; 0: any number
+    window_ms: int = 0
+    queues: tuple[QueueLimit, ...] = ()
+    """The limits that the application declares for its queues. They are the same in all its handlers."""
+    memory_bytes: int = 0  # how much a task may need; 0: no bound of its own
+    app: str = ""  # the name of the application that declares it
+    expires_ms: int = 0  # a task that has not started so long after it was due is cancelled; 0: never
+    stays: bool = False  # it runs beside other I/O handlers, whatever was measured: the code has kind="io"
+    takes: str = ""  # a digest of the names and types of its arguments; "": unknown
+
+    @property
+    def lane(self) -> str:
+        """The lane in which its tasks wait.
+
+        Coroutines have a lane of their own, because an I/O process runs more of them than it has threads. So has
+        each handler whose tasks are pulled: its tasks must not wait for the programs of another handler."""
+        if self.kind == "pulled":
+            return pulled_lane(self.name)
+        return "async" if self.is_async else self.kind
+
+
+def pulled_lane(handler: str) -> str:
+    return f"pulled: {handler}"
+
+
+COMPUTING = "computing"
+"""The lane of I/O handlers that were found to compute (node/coordinator/learned_classes.py). Their tasks run on
+threads, too, but in processes of their own, because only one thread of a process at a time can run Python code."""
+COMPUTING_AHEAD = 2
+"""How many more tasks may be claimed for this lane than it runs. One is ready when a process becomes free, because
+the ledger may answer slowly. And long tasks are never claimed for the last slot."""
+
+APART = "apart"
+"""The lane of tasks that were running in a shared process when it died. Any of them may have been the cause. So
+from then on each runs, and is checked, in an I/O process that has no other task at that time."""
+
+
+class RecentMean:
+    """The mean over single tasks of what the last reports say. Each further report counts for less.
+
+    A mean over the reports would be wrong: when a thread has to wait for a processor, a task of microseconds can
+    take milliseconds, and is then reported alone."""
+
+    __slots__ = ("_tasks", "_total")
+    KEPT = 0.7
+
+    def __init__(self) -> None:
+        self._tasks = self._total = 0.0
+
+    def add(self, tasks: int, total: float) -> float:
+        """Adds a report of so many tasks, and returns the mean."""
+        self._tasks = self.KEPT * self._tasks + tasks
+        self._total = self.KEPT * self._total + total
+        return self._total / self._tasks
+
+
+class HandlerTimes(msgspec.Struct, frozen=True):
+    """How a handler is classed, and what this node has measured."""
+
+    length: str  # "short", "long", or "" while nobody knows
+    why: str
+    tasks: int = 0
+    mean_ms: float = 0
+    kind: str = ""  # as HandlerInfo.kind, or "cpu" if an I/O handler was found to compute
+    why_kind: str = ""
+    computed_ms: float | None = None  # processor time of a task, on average; None: not measured
+    memory_bytes: int | None = None  # the most that a task needed; None: not measured
+
+
+class Work(msgspec.Struct, frozen=True):
+    number: int  # unique within the life of a node process
+    mode: Mode
+    handler: str
+    ids: Ids
+    fence: int
+    attempt: int
+    ttr_ms: int
+    bodies: tuple[bytes, ...]  # each one a JSON text, never decoded by the node
+    traceparent: str = ""
+    due_ms: int = 0  # epoch; 0: it was not delayed
+    is_long: bool = False  # whether its tasks may take long: nothing should wait behind them
+    start_by_ms: int = 0  # CLOCK_BOOTTIME: a task that has not started by then must not start; 0: at any time
+    queue: str = ""
+    weight: int = 1  # the queue's share of the workers' time
+    after: Ids = Ids()  # the tasks before these
+    failed: Ids = Ids()  # those of them that did not take effect
+    computes: bool = False  # whether it goes to the processes of the lane COMPUTING
+    key_places: tuple[int, ...] = ()  # of ``after``, as in MixedIds
+    runs_apart: bool = False  # whether it goes to those of the lane APART; then it has one task
+    tracestate: str = ""
+
+
+TOO_LATE = "it came too late for the limit under which it was claimed"
+
+
+class Ended(IntEnum):
+    """How a task (or a check) ended in its worker."""
+
+    DONE = 1
+    RAISED = 2  # the handler raised: it may be tried again
+    # The body does not fit the handler's types, the handler is unknown, or it breaks a rule.
+    # Another try would not help.
+    INVALID = 3
+    # The process died, or was killed, after this task had started, or its COMMIT was not answered: in doubt.
+    CRASHED = 4
+    TIMED_OUT = 5  # killed at its time-to-run: in doubt
+    NOT_STARTED = 6  # the process died, or was killed, before this task had started
+    TRUE = 7  # CHECK: the task has taken effect
+    FALSE = 8  # CHECK: it has not
+    UNSURE = 9  # CHECK: the check could not tell, or raised
+
+
+class Culprit(IntEnum):
+    """Who may have caused that a task is in doubt, or that a check did not answer."""
+
+    ITSELF = 0
+    NODE = 1  # it stopped, or lost its lease
+    ANY_TASK = 2  # any of the tasks that shared the process
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """``count`` tasks of a Work, from position ``at`` on, that ended in the same way."""
+
+    at: int
+    count: int
+    ended: Ended
+    results: tuple[bytes, ...] | None = None  # JSON texts; None where every result was null
+    error: str = ""  # RAISED, INVALID, CRASHED, TIMED_OUT, UNSURE, NOT_STARTED: a line for people;
+    # with DONE: a note, and without results, why there are none (too large, no JSON, lost with the worker)
+    trace: str = ""  # the traceback, shortened, where the handler raised
+    cause: Cause | None = None  # where the handler raised
+    again_ms: Annotated[int, Meta(ge=0, lt=2**32)] = 0
+    """RAISED: the handler asked for another try after this time; 0: it did not.
+    TIMED_OUT: a program elsewhere may still run the task for so long."""
+    culprit: Culprit = Culprit.ITSELF  # CRASHED, TIMED_OUT, UNSURE; set by the node
+
+
+class Report(msgspec.Struct, frozen=True):
+    """Some or all tasks of a Work ended. A Work may be reported in several parts; each position exactly once."""
+
+    number: int
+    parts: tuple[Part, ...]
+    started_ms: Count  # epoch, of the first task in it; 0: unknown (the worker died)
+    ended_ms: Count  # epoch, of the last
+    busy_us: Count  # time spent in the handler, summed; 0: unknown (the worker died)
+    pid: int
+    sampled: Count = 0  # for so many of the handler's last tasks, not always those of this report,
+    computed_us: Count = 0  # this is the processor time that they needed together
+    memory_bytes: Annotated[int, Meta(ge=-1, le=2**47)] = -1
+    """How much one task of the handler needed; -1: not measured."""
+
+
+def readable(report: Report) -> Report:
+    """Returns the report of a program that is not ours, without results that nobody could read."""
+    return msgspec.structs.replace(report, parts=tuple(map(_readable, report.parts)))
+
+
+def _readable(part: Part) -> Part:
+    error, results = cut(part.error, ERROR_CHARS_MAX), part.results
+    if results is not None and not all(map(_is_result, results)):
+        kept = tuple(text if _is_result(text) else b"null" for text in results)
+        results = kept if any(text != b"null" for text in kept) else None
+        error = f"a result was dropped: it is no JSON, or has more than {BODY_BYTES_MAX} bytes"
+    trace = cut_start(part.trace, TRACE_CHARS_MAX)
+    return msgspec.structs.replace(part, results=results, error=error, trace=trace)
+
+
+def _is_result(text: bytes) -> bool:
+    try:
+        msgspec.json.decode(text)
+    except UNDECODABLE:
+        return False
+    return len(text) <= BODY_BYTES_MAX

@@ -1,0 +1,337 @@
+"""Attaches a RunningAttempt to each task, and at the handler's end stores its result and its submits.
+
+oncekeeper/submits/owned.py says what becomes of a submit. The result is stored first, then the submits with the
+mark that the handler has returned, and only then the worker marks the task as finished. The mark keeps the
+handler from running again, so nothing may be left to store after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from oncekeeper.client import OUTAGE_S
+from oncekeeper.context import ATTEMPT, CurrentTask, Holding, Phase, RunningAttempt, TaskHost
+from oncekeeper.errors import (
+    AlreadyExecuted,
+    CommitUnknown,
+    InDoubt,
+    InvalidHandler,
+    InvalidTask,
+    SecondTransaction,
+    TimeIsUp,
+)
+from oncekeeper.handlers import Handler
+from oncekeeper.host.systems import at_fork
+from oncekeeper.retries import Retry
+from oncekeeper.submits.owned import OwnedTasks, named
+from oncekeeper.worker.failures import add_remark, ended_by, one_line
+from oncekeeper.worker.forks import forked
+from oncekeeper.worker.messages import Ended
+from oncekeeper.worker.results import EXTEND_S
+
+T = TypeVar("T")
+Run = Callable[[CurrentTask, Any], Any]
+Check = Callable[..., bool | None]
+
+NO_RESULT: Any = object()
+_LOOK_S = 1.0  # how often a task that waits for a keeper gets more time
+_RESULT_LOST = "its result may be lost, though it took effect"
+_log = logging.getLogger("oncekeeper.worker")
+_keepers = [ThreadPoolExecutor(32, "oncekeeper-keep")]
+"""Store what async handlers return and submit. Not the threads of asyncio.to_thread: handlers may block all of
+those until a task that has returned is out of time."""
+
+
+def _begin_in_child() -> None:
+    _keepers[0] = ThreadPoolExecutor(32, "oncekeeper-keep")  # a forked child has no threads of its parent
+
+
+at_fork(after_in_child=_begin_in_child)
+
+
+class Noted(msgspec.Struct, frozen=True):
+    """What a handler returned, or NO_RESULT, with a note for the task's story (``oncekeeper why``)."""
+
+    value: Any
+    note: str
+
+
+hosts: list[TaskHost] = []
+"""The last one is attached to the tasks that begin now. Empty in a process that is no worker."""
+
+
+class AttemptRunner:
+    """Runs the attempts and the checks of one handler. ``run`` and ``check``: as in Calls."""
+
+    def __init__(self, handler: Handler, run: Run, check: Check) -> None:
+        self._handler = handler
+        self._run = run
+        self._check = check
+        held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
+        self._holding = held if handler.owns_tasks else Holding.NONE
+
+    def for_plain(self) -> Run:
+        """Returns the ``run`` of a handler that is not async. Every task pays for each line of it."""
+        run, check, holding, keeps = self._run, self._check, self._holding, self._handler.keep_result
+        running, ended = Phase.RUNNING, Phase.ENDED
+
+        def run_attempt(task: CurrentTask, arguments: Any) -> Any:
+            if not hosts:  # nobody could store anything
+                return run(task, arguments)
+            attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
+            if task.attempt > 1:
+                attempt.phase = ended
+                self._look_for_mark(task, partial(check, task, arguments))
+                attempt.phase = running
+            try:
+                value = run(task, arguments)
+            except BaseException as error:
+                # Call no function here if nothing was submitted. At a call, Python would raise a TimeIsUp that came
+                # too late for the handler, in place of the handler's own error.
+                attempt.has_raised = True
+                attempt.phase = ended
+                if attempt.owned is None and not keeps:
+                    raise
+                if (noted := self._raised(task, attempt, error, partial(check, task, arguments))) is None:
+                    raise
+                return noted
+            attempt.phase = ended
+            if attempt.owned is None and not keeps:
+                return value
+            return self._returned(task, attempt, value)
+
+        return run_attempt
+
+    async def run_async(self, task: CurrentTask, arguments: Any) -> Any:
+        if not hosts:
+            return await self._run(task, arguments)
+        attempt, keeps = _attach(task, self._holding), self._handler.keep_result
+        if task.attempt > 1:
+            await _in_keeper(task, self._look_for_mark, task, self._check_on_loop(task, arguments))
+        attempt.phase = Phase.RUNNING
+        try:
+            value = await self._run(task, arguments)
+        except BaseException as error:
+            attempt.has_raised = True
+            attempt.phase = Phase.ENDED
+            if forked or type(error) is GeneratorExit or (attempt.owned is None and not keeps):
+                raise
+            ask = self._check_on_loop(task, arguments)
+            if (noted := await _in_keeper(task, self._raised, task, attempt, error, ask)) is None:
+                raise
+            return noted
+        attempt.phase = Phase.ENDED
+        if forked or (not keeps and (attempt.owned is None or attempt.owned.is_idle)):
+            attempt.owned = None
+            return value
+        return await _in_keeper(task, self._returned, task, attempt, value)
+
+    def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
+        loop = asyncio.get_running_loop()
+
+        def wait(answer: Coroutine[Any, Any, Any]) -> Any:
+            return asyncio.run_coroutine_threadsafe(answer, loop).result()
+
+        return partial(self._check, task, arguments, wait)
+
+    def check(self, task: CurrentTask, arguments: Any, wait: Callable[..., Any] | None = None) -> bool | None:
+        """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
+        these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
+        matters."""
+        if not hosts:
+            return self._check(task, arguments, wait)
+        attempt, results = _attach(task, Holding.NONE), hosts[-1].results
+        if self._holding is Holding.NONE:
+            return self._check(task, arguments, wait)
+        has_returned = results.has_returned(task)
+        if has_returned and not self._handler.keep_result:
+            return True
+        attempt.holding, attempt.phase = Holding.HELD, Phase.RUNNING
+        try:
+            answer = self._check(task, arguments, wait)
+        except Exception as error:
+            if not has_returned:
+                raise
+            _tell_check_error(error, _RESULT_LOST)
+        finally:
+            attempt.phase = Phase.ENDED
+            owned = _take_owned(attempt)
+        if has_returned:
+            return True
+        if answer and owned is not None and not owned.is_empty:
+            with suppress(AlreadyExecuted), _storing():
+                owned.store()
+        elif answer:
+            results.store_noted(task, task.fence)
+        return answer
+
+    def _look_for_mark(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
+        """Raises AlreadyExecuted if an earlier attempt has returned, and what it submitted is stored."""
+        if self._holding is not Holding.NONE and hosts[-1].results.has_returned(task):
+            self._find_result(task, ask)  # a worker of release 0.1.0 stores the result after the mark
+            raise AlreadyExecuted(f"task {task.id_text} has returned before, and what it submitted is stored")
+
+    def _find_result(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
+        """Only the check can know what an earlier attempt has returned. What the check submits is dropped,
+        because that attempt has submitted it."""
+        if not self._handler.keep_result:
+            return
+        attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
+        attempt.phase = Phase.RUNNING
+        try:
+            ask()
+        except Exception as error:  # noqa: BLE001 - the task is executed; the tasks after it learn of the loss
+            _tell_check_error(error, _RESULT_LOST)
+        finally:
+            attempt.phase, attempt.owned = Phase.ENDED, None
+
+    def _returned(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> Any:
+        owned = _take_owned(attempt)
+        if forked:  # a child that the handler has forked may return, too
+            return value
+        if owned is not None and owned.is_in_doubt:
+            with _storing():
+                owned.update_notes()
+            raise CommitUnknown(f"task {task.id_text}: the connection was lost in the COMMIT")
+        try:
+            refusal = self._handler.keep(task, value.value if isinstance(value, Noted) else value)
+        except Exception as error:
+            # The task took effect, so it must not count as failed.
+            raise InDoubt(f"it ended, but its result could not be stored: {one_line(error)}") from error
+        if refusal:
+            value = _with_note(value, refusal)
+        if owned is None:
+            return value
+        _store(task, owned)
+        if not owned.undone:
+            return value
+        note = f"rollbacks dropped {named(owned.undone)} that it had submitted"
+        _log.info("%s", note)
+        return _with_note(value, note)
+
+    def _raised(
+        self, task: CurrentTask, attempt: RunningAttempt, error: BaseException, ask: Callable[[], bool | None]
+    ) -> Noted | None:
+        """Returns None if the error stands; otherwise the task is executed."""
+        owned = _take_owned(attempt)
+        if forked:
+            return None
+        if issubclass(type(error), AlreadyExecuted):
+            attempt.has_raised = False
+            self._find_result(task, ask)
+            if owned is not None:
+                _store(task, owned)
+            return None
+        if owned is None:
+            return None
+        attempt.has_raised = not owned.took_effect
+        with _storing():
+            dropped = owned.fail() + owned.undone
+        if (
+            owned.database is not None
+            and self._ends_here(task, owned, error)
+            and self._has_mark(task, owned, ask)
+        ):
+            note = f"its effect is committed, but it raised after that: {one_line(error)}"
+            _log.error("%s", note, exc_info=error)
+            return Noted(NO_RESULT, note)
+        if dropped:
+            _tell_dropped(error, named(dropped))
+        return None
+
+    def _ends_here(self, task: CurrentTask, owned: OwnedTasks, error: BaseException) -> bool:
+        """Whether the task is executed in spite of this error, if its effect is committed.
+
+        A task that has failed counts as one without an effect, so it could expire or be cancelled. Therefore only
+        a handler that asks for it is tried again after its commit."""
+        if issubclass(type(error), (TimeIsUp, asyncio.CancelledError, SecondTransaction)):
+            return False
+        ended = ended_by(error, self._handler.is_final)
+        if ended is not Ended.RAISED:
+            return ended is Ended.INVALID
+        is_wanted = issubclass(type(error), Retry)
+        return (owned.took_effect and not is_wanted) or task.attempt > self._handler.retries
+
+    @staticmethod
+    def _has_mark(task: CurrentTask, owned: OwnedTasks, ask: Callable[[], bool | None]) -> bool:
+        if not owned.took_effect and task.attempt == 1:
+            return False
+        answer = None
+        try:
+            answer = ask()
+        except Exception as error:  # noqa: BLE001 - also of the function of checks.sql(result=...)
+            _tell_check_error(error, "it is not known whether the effect is committed")
+        if owned.took_effect and not answer:
+            raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
+        return bool(answer)
+
+
+def _attach(task: CurrentTask, holding: Holding) -> RunningAttempt:
+    attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding)
+    return attempt
+
+
+def _store(task: CurrentTask, owned: OwnedTasks) -> None:
+    with _storing():
+        if owned.earlier_fence:  # that attempt has committed the effect, and its worker may have died then
+            hosts[-1].results.store_noted(task, owned.earlier_fence, with_mark=owned.is_empty)
+        owned.store()
+
+
+def _with_note(value: Any, note: str) -> Noted:
+    return Noted(value.value, f"{value.note}; {note}") if isinstance(value, Noted) else Noted(value, note)
+
+
+def _take_owned(attempt: RunningAttempt) -> OwnedTasks | None:
+    """The submits refer to their task. Without this, they would stay until the garbage collector runs."""
+    owned: OwnedTasks | None = attempt.owned
+    attempt.owned = None
+    return owned if owned is not None and owned.is_of_this_process else None
+
+
+@contextmanager
+def _storing() -> Iterator[None]:
+    try:
+        yield
+    except AlreadyExecuted:
+        raise
+    except InvalidTask as error:
+        raise InvalidHandler(f"it took effect, but what it submitted was refused: {error}") from error
+    except Exception as error:
+        raise InDoubt(f"it ended, but what it submitted could not be stored: {one_line(error)}") from error
+
+
+def _tell_check_error(error: Exception, outcome: str) -> None:
+    _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)
+
+
+def _tell_dropped(error: BaseException, tasks: str) -> None:
+    if issubclass(type(error), (TimeIsUp, asyncio.CancelledError)):
+        _log.warning(
+            "it was stopped after it had submitted %s. These start only when it has returned, so it must not wait "
+            "for what they do",
+            tasks,
+        )
+    elif not issubclass(type(error), InDoubt):
+        remark = f"dropped {tasks} that it had submitted; options(submit_now=True) would keep them"
+        _log.warning("it raised, which %s", remark)
+        add_remark(error, f"That {remark}")
+
+
+async def _in_keeper(task: CurrentTask, function: Callable[..., T], *arguments: Any) -> T:
+    """Calls ``function`` in a thread. While the log cannot be reached, other tasks may keep all of these threads.
+    Then this one gets more time, as they do (OUTAGE_S)."""
+    done = asyncio.get_running_loop().run_in_executor(_keepers[0], function, *arguments)
+    until = time.monotonic() + OUTAGE_S
+    while not (await asyncio.wait((done,), timeout=_LOOK_S))[0] and time.monotonic() < until:
+        task.extend(EXTEND_S)
+    return await done

@@ -1,0 +1,259 @@
+"""Keeps what handlers return for the tasks after them (``keep_result=True``), in the task log. Also looks up
+what earlier attempts have submitted (oncekeeper/submits/owned_records.py).
+
+The worker stores a result before it marks the task as finished. So whoever learns that the task was executed, from
+the worker's report or from its work journal, can rely on the result. Only if the worker dies between the effect and
+this write, the result is lost; then the task is in doubt, and its check may tell the result again (``Found``).
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, cast
+
+import msgspec
+
+from oncekeeper.client import OUTAGE_S, Client
+from oncekeeper.context import NO_DEFAULT, CurrentTask, TasksBefore
+from oncekeeper.dedup.ids import Ids, TaskId, as_named, id_text, ids_of
+from oncekeeper.errors import (
+    InvalidHandler,
+    InvalidTask,
+    LogUnusable,
+    NoCluster,
+    ResultLost,
+    SubmitFailed,
+    TaskCancelled,
+    TaskFailed,
+)
+from oncekeeper.handlers import Handler
+from oncekeeper.log.port import (
+    Fetched,
+    KeyedLog,
+    ResultLog,
+    TaskLog,
+    TaskResult,
+    TooLarge,
+    UnknownAppend,
+    Unsent,
+)
+from oncekeeper.message.envelope import BATCH_TASKS_MAX
+from oncekeeper.retries import Retry
+from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
+
+AGAIN_S = 0.2
+_DROPPED = "the result was dropped"  # the notes of workers say so, too
+EXTEND_S = 60.0  # after an outage, a handler has so much time left at least
+
+_log = logging.getLogger("oncekeeper.client")
+
+
+class _Waiting:
+    def __init__(self, result: TaskResult) -> None:
+        self.result = result
+        self.is_stored = False
+        self.note = ""
+
+
+class KeptResults:
+    """Safe for threads. ``client`` is called at the first use. ``handlers``: those of the application, by name."""
+
+    def __init__(self, client: Callable[[], Client], handlers: Mapping[str, Handler]) -> None:
+        self._make_client = client
+        self._handlers = handlers
+        self._waiting: list[_Waiting] = []
+        self._writing = threading.Lock()
+
+    @cached_property
+    def _client(self) -> Client:
+        return self._make_client()
+
+    @cached_property
+    def home(self) -> str:
+        try:
+            return self._client.cluster_id
+        except NoCluster:  # a worker without a node, as in tests
+            return ""
+
+    def is_home(self, client: OwnedStore) -> bool:
+        """Whether ``client`` submits to our own cluster. One that has only addresses does not know its cluster."""
+        try:
+            return client.cluster_id == self.home if self.home else client is self._client
+        except NoCluster:  # as above
+            return False
+
+    # --- the task before --------------------------------------------------------------------------------------
+
+    def keep(self, task: CurrentTask, text: bytes) -> str:
+        """Stores a result durably. While the log cannot be reached, tries again until the task's time to run is
+        over; then the task is in doubt. It has OUTAGE_S at least. Returns a note if the result is too large for
+        the log."""
+        has_time = False
+        mine = _Waiting(TaskResult(task.id, task.handler, text))
+        self._waiting.append(mine)
+        try:
+            while not mine.is_stored:
+                with self._writing:  # one thread writes for all that wait
+                    is_stored = mine.is_stored or self._write()
+                if not is_stored:
+                    if not has_time:
+                        task.extend(OUTAGE_S)
+                    has_time = True
+                    time.sleep(AGAIN_S)
+        finally:
+            self._waiting.remove(mine)
+        return mine.note
+
+    def _write(self) -> bool:
+        return self._store([each for each in list(self._waiting) if not each.is_stored])
+
+    def _store(self, some: Sequence[_Waiting]) -> bool:
+        def keep(log: TaskLog) -> None:
+            if isinstance(log, ResultLog):  # otherwise ``before`` says that this log keeps none
+                log.keep_results([each.result for each in some])
+
+        try:
+            self._client.with_log(keep)
+        except TooLarge as error:
+            if len(some) > 1:
+                return all(self._store([each]) for each in some)
+            # The task has taken effect, so it must end. The tasks after it get ResultLost.
+            some[0].note = f"{_DROPPED} for the tasks after it: {error}"
+            _log.error("%s", some[0].note)
+        except (Unsent, UnknownAppend, LogUnusable, SubmitFailed):
+            return False
+        for each in some:
+            each.is_stored = True
+        return True
+
+    # --- tasks that belong to this one ------------------------------------------------------------------------
+
+    def has_returned(self, task: CurrentTask) -> bool:
+        """Whether an earlier attempt of this task has returned: then what it submitted is stored. Waits if the log
+        cannot be reached, and finally raises Retry."""
+        until = time.monotonic() + OUTAGE_S
+        while True:
+            try:
+                client = self._client
+                if not client.has_marks:
+                    return False
+                mark = mark_of(task.id, task.handler)
+                return bool(client.with_log(partial(_kept, ids_of([mark.id]))))
+            except NoCluster:  # as above
+                return False
+            except (LogUnusable, SubmitFailed) as error:
+                if time.monotonic() > until:
+                    # No other error, because the handler's retry_on may not name it. Then the task would be dead.
+                    raise Retry(
+                        f"the handler has not started, because the log is out of reach: {error}"
+                    ) from error
+            task.extend(EXTEND_S)
+            time.sleep(AGAIN_S)
+
+    def store_noted(self, task: CurrentTask, fence: int, with_mark: bool = True) -> None:
+        """Stores what the handler of ``task`` had submitted in its run under this fence, whose worker died."""
+        with suppress(NoCluster):
+            client = self._client
+            if not client.has_marks:
+                return
+            batches = client.with_log(lambda log: noted(cast(ResultLog, log), task.id, fence))
+            if batches:
+                client.put_owned(batches, mark_of(task.id, task.handler) if with_mark else None, task)
+
+    # --- the task after ---------------------------------------------------------------------------------------
+
+    def before(self, tasks: TasksBefore, task: Any, default: Any) -> list[Any]:
+        """Does what ``TasksBefore.results`` says."""
+        asked = None if task is None else _handler_of(task)
+        kept = {each.id: each for each in self._client.with_log(partial(_kept, tasks.ids))}
+        for task_id in tasks.failed:  # it may have a result of an attempt that did not take effect
+            kept.pop(task_id, None)
+        handlers: dict[TaskId, str | None] = {each.id: each.handler for each in kept.values()}
+        if asked is not None and (lacking := [each for each in tasks.ids if each not in kept]):
+            handlers |= self._client.with_log(partial(_handlers_of, lacking))
+        results = []
+        for task_id in as_named(tasks.ids):
+            if asked is not None:
+                if task_id not in handlers:
+                    handlers[task_id] = self._client.task(task_id)["handler"]
+                if handlers[task_id] not in (asked.name, None):  # None: nobody knows it any more
+                    continue
+            if (result := kept.get(task_id)) is not None:
+                results.append(_typed(result, asked or self._handlers.get(result.handler)))
+            elif default is NO_DEFAULT:
+                raise self._missing(task_id, self._client.task(task_id), task_id in tasks.failed)
+            else:
+                results.append(default)
+        return results
+
+    def _missing(self, task_id: TaskId, told: Mapping[str, Any], had_failed: bool) -> Exception:
+        """``had_failed``: when this attempt began."""
+        text = f"task {id_text(task_id)}"
+        if told["state"] == "cancelled":
+            return TaskCancelled(f"{text} was cancelled")
+        if told["state"] != "executed":
+            return TaskFailed(f"{text} is {told['state']}", str(told["state"]))
+        if had_failed:
+            return ResultLost(
+                f"{text} took effect after this attempt began; the next attempt gets its result"
+            )
+        lost = ResultLost(f"{text} took effect, but {self._why_missing(told)}")
+        lost._is_for_good = True  # a result is stored before its task counts as executed, and never later
+        return lost
+
+    def _why_missing(self, told: Mapping[str, Any]) -> str:
+        handler = self._handlers.get(told["handler"] or "")
+        if handler is not None and not handler.keep_result:
+            return f"{handler.name} keeps no results: {_DECLARE}"
+        done = [each for each in told.get("attempts", ()) if each["ending"] == "done"]
+        if done and _DROPPED in (note := done[-1]["error"] or ""):
+            return f"its result is lost: {note[note.index(_DROPPED) :]}"
+        if done:
+            return "its result is lost: it is too old, or the handler did not have keep_result=True then"
+        return (
+            "its result is lost: most likely its worker died before it was stored. A check can tell the result "
+            "again: return Found(result)"
+        )
+
+
+def _handler_of(task: object) -> Handler:
+    handler = getattr(task, "handler", None)
+    if not isinstance(handler, Handler):
+        raise InvalidTask("task", f"must be a function decorated with @app.task, not {task!r}")
+    if not handler.keep_result:
+        raise InvalidHandler(f"{handler.name} keeps no results for the tasks after it: {_DECLARE}")
+    return handler
+
+
+def _typed(result: TaskResult, handler: Handler | None) -> Any:
+    value = msgspec.json.decode(result.text)
+    return value if handler is None else handler.signature.decode_result(value)
+
+
+def _kept(ids: Ids, log: TaskLog) -> list[TaskResult]:
+    if not isinstance(log, ResultLog):
+        raise InvalidHandler(f"the task log ({type(log).__name__}) keeps no results")
+    return log.kept_results(ids)
+
+
+def _handlers_of(task_ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, str | None]:
+    """Returns the handlers of those tasks that are still in the log. There may be many, and to ask a node for each
+    of them would take minutes."""
+    found: dict[TaskId, str | None] = {}
+    for task_id in task_ids if isinstance(log, KeyedLog) else ():  # Kafka finds no tasks that have ended
+        if task_id in found:
+            continue
+        for place in log.find(task_id)[:1]:
+            found[task_id] = place.batch.handler
+            for item in log.read(place.partition, place.offset, BATCH_TASKS_MAX, 1):
+                if isinstance(item, Fetched):  # its neighbours, which were submitted with it
+                    found.update(dict.fromkeys(item.batch.ids, item.batch.handler))
+    return found
+
+
+_DECLARE = "declare it with keep_result=True"

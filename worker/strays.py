@@ -1,0 +1,66 @@
+"""Kills the programs of a worker whose reaper (worker/reaper.py) was killed before it could do so.
+
+Such programs have lost their parents, and may be in sessions of their own. But they have inherited a variable of
+the environment that names the worker's journal, and /proc shows it. A program that was started with an environment
+of its own, or that has overwritten it, is not found.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from contextlib import suppress
+
+from oncekeeper.host.pidfds import open_process, signal_process
+from oncekeeper.host.systems import IS_LINUX, kill_marked
+
+VARIABLE = "OK_WORK_JOURNAL"
+
+
+def mark_of(journal: str | int) -> str:
+    """Returns the variable's value for a journal (its path or descriptor). Paths repeat in containers; this does
+    not."""
+    found = os.stat(journal)
+    return f"{found.st_dev}:{found.st_ino}"
+
+
+def kill_strays(mark: str, wait_s: float) -> bool:
+    """Kills all processes with this mark, and blocks until they have ended. Returns False if some are left after
+    ``wait_s``. Call it only while the journal has no worker."""
+    if not IS_LINUX:
+        return kill_marked(f"{VARIABLE}={mark}", wait_s=wait_s)
+    entry = f"\0{VARIABLE}={mark}\0".encode()
+    deadline = time.monotonic() + wait_s
+    # Look again after each round, because a process may have forked meanwhile.
+    while found := [pid for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))) if _has(pid, entry)]:
+        if not all([_kill(pid, entry, deadline) for pid in found]) or time.monotonic() > deadline:  # noqa: C419
+            return False
+    return True
+
+
+def _has(pid: int, entry: bytes) -> bool:
+    try:
+        with open(f"/proc/{pid}/environ", "rb") as file:
+            return entry in b"\0" + file.read()
+    except OSError:
+        return False  # it has ended, or belongs to another user
+
+
+def _kill(pid: int, entry: bytes, deadline: float) -> bool:
+    """Returns whether the process has ended by the deadline."""
+    try:
+        process = open_process(pid)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    try:
+        if not _has(pid, entry):
+            return True  # it has ended, and another process may have got its number
+        with suppress(ProcessLookupError, PermissionError):
+            signal_process(process, signal.SIGKILL)
+        ended = select.poll()
+        ended.register(process, select.POLLIN)
+        return bool(ended.poll(max(0.0, deadline - time.monotonic()) * 1000))
+    finally:
+        os.close(process)

@@ -1,0 +1,396 @@
+"""The threads of an I/O worker, which run its synchronous handlers and checks.
+
+A thread does not get single tasks. It takes position after position of the first batch in the queue, and all other
+threads that are awake do the same. So neighbours end in their order and are reported together. And nothing waits
+for the thread in which a task blocks, because the next thread continues with the batch.
+
+How many threads are awake depends on how much of its time the handler waits (``Pace``). One thread is enough for
+handlers that only compute, because only one thread at a time can hold Python's interpreter lock. More threads would
+only take the lock from each other. A task that is suddenly slow is noticed after a millisecond, and then another
+thread is woken (``look``).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import msgspec
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import TimeIsUp
+from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.worker.ends import Batch, End, leave
+from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, one_line
+from oncekeeper.worker.forks import end_child, forked
+from oncekeeper.worker.handlers import encode_result, task_fields
+from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
+from oncekeeper.worker.owning import hosts
+from oncekeeper.worker.room import BUSY_SHARE, Room
+from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
+
+SLOW_NS = 1_000_000  # a thread whose task takes longer does not count as awake
+TELL_NS = 2_000_000  # how long the ends of quick tasks may wait for the report
+IDLE_S = 60.0  # a thread that was not needed for so long ends
+MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
+MEASURE_NS_MIN = 500_000
+FULL, IDLE = 0.95, 0.7  # shares of the interpreter's time that all threads use together
+_CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
+
+
+class Pace(msgspec.Struct):
+    """How many threads run the tasks of one handler at the same time.
+
+    Until that was measured, every task gets a thread of its own. If the threads use the interpreter nearly all the
+    time, half of them may be enough. From the measurement alone one cannot tell, because threads that wait for the
+    interpreter's lock look like threads that wait for others. So it is tried. If the threads leave the interpreter
+    idle, there are more of them, as many as would keep it busy, but at most twice as many.
+    """
+
+    threads: int = THREAD_CELLS
+    share: float = 0.0  # of a thread's time that it computes; 0: unknown
+    next_ns: int = 0
+
+    def measured(self, busy_ns: int, computed_ns: int, awake: int) -> None:
+        """``awake``: how many threads were running tasks that are not slow."""
+        if busy_ns < MEASURE_NS_MIN:
+            return
+        share = min(1.0, max(0.0001, computed_ns / busy_ns))
+        self.share = share if self.share == 0.0 else self.share + 0.3 * (share - self.share)
+        threads = self.threads
+        if self.share * awake > FULL:
+            threads = max(1, min(threads, awake) // 2)
+        elif self.share * awake < IDLE:
+            threads = max(1, min(2 * threads, int(BUSY_SHARE / self.share), THREAD_CELLS))
+        if threads != self.threads:
+            self.threads = threads
+            self.share = 0.0
+
+
+def thread_times() -> tuple[int, int]:
+    """Returns for how long this thread has computed, and for how long it has waited for a processor (ns)."""
+    try:
+        # Not kept open, because a handler may close any descriptor. The kernel brings the first number, the time of
+        # computing, up to date only every few milliseconds. So it is not taken from here.
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            queued = int(file.read().split()[1])
+    except (OSError, ValueError, IndexError):  # a kernel without this file
+        queued = 0
+    return time.thread_time_ns(), queued
+
+
+class HandlerThreads:
+    """Runs batches, each task in a copy of ``context``. Appends the ends of tasks to ``ended``, and calls ``tell``,
+    from any thread, when they should be reported. ``on_doubt`` gets a task that was interrupted and has ended, and
+    its end, also from any thread."""
+
+    def __init__(
+        self,
+        context: Context,
+        journal: WorkerJournal,
+        room: Room,
+        wait: Callable[[Coroutine[Any, Any, Any]], Any],
+        ended: deque[End],
+        tell: Callable[[], None],
+        on_doubt: Callable[[CurrentTask, End], None],
+    ) -> None:
+        self._context = context
+        self._journal = journal
+        self._room = room
+        self._wait = wait
+        self._ended = ended
+        self._tell = tell
+        self._on_doubt = on_doubt
+        self._paces: dict[tuple[str, Mode], Pace] = {}
+        self.samples: dict[str, tuple[int, int]] = {}
+        """For some handlers, how many tasks were measured last, and their processor time in µs. The event loop
+        takes them out. It does not matter if a sample is lost."""
+        # The lock guards the rest.
+        self._lock = threading.Lock()
+        self._queue: deque[tuple[Batch, Pace]] = deque()
+        self._free = list(range(THREAD_CELLS - 1, -1, -1))  # numbers for new threads
+        self._threads = 0  # how many exist
+        self._started = 0  # all of them have lower numbers
+        self._awake = 0  # threads that run tasks, without those in slow ones
+        self._asleep = 0
+        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._thread_ids: dict[int, int] = {}
+        self._batches: dict[int, Batch] = {}  # what each thread works on
+        # Has a thread's number while TimeIsUp may be raised in its task. Only one can take the number out: the
+        # thread itself, when its task has ended, or the event loop, to interrupt the task.
+        self._interruptible: dict[int, int] = {}
+        self._interrupted: set[int] = set()
+        self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
+
+    def pace(self, handler: str, mode: Mode) -> Pace:
+        return self._paces.setdefault((handler, mode), Pace())
+
+    def submit(self, batch: Batch) -> bool:
+        """Queues a batch. Returns whether ``look`` must be called soon."""
+        pace = self.pace(batch.work.handler, batch.work.mode)
+        with self._lock:
+            at = len(self._queue)
+            if not batch.work.is_long:  # short tasks go ahead of long ones
+                while at and self._queue[at - 1][0].work.is_long:
+                    at -= 1
+            self._queue.insert(at, (batch, pace))
+            # The end of a quick task may have to be reported before its thread comes back from the next one.
+            return self._wake() or len(batch.work.bodies) > 1
+
+    def interrupt(self, thread: int, started_ns: int) -> None:
+        """Raises TimeIsUp in the task that this thread began at that time, if it still runs."""
+        cells = self._journal.cells
+        if cells[2 * thread] != started_ns or not self._interruptible.pop(thread, 0):
+            return
+        # The thread cannot end its task any more before it is in ``_interrupted``. So the error cannot hit the next
+        # task. But the thread may have begun the next task between the two lines above.
+        if cells[2 * thread] == started_ns:
+            thread_id = self._thread_ids[thread]
+            if hosts and (stop := hosts[-1].stoppers.get(thread_id)):
+                stop()
+            else:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                    ctypes.c_ulong(thread_id), ctypes.py_object(TimeIsUp)
+                )
+        self._interrupted.add(thread)
+
+    def _was_interrupted(self, thread: int) -> bool:
+        """Returns True when TimeIsUp cannot be raised in this thread any more. If it was not raised yet, raises it:
+        then call this again."""
+        while thread not in self._interrupted:
+            time.sleep(0)
+        time.sleep(0)  # Python raises the error after a call, at the latest
+        self._interrupted.discard(thread)
+        return True
+
+    def extend(self, task: CurrentTask, until_ns: int) -> bool:
+        """Gives a task time until then. Returns False if no thread runs it."""
+        cells = self._journal.cells
+        with self._lock:
+            for thread, batch in list(self._batches.items()):
+                position = cells[2 * thread + 1] & 0xFFFFFFFF
+                if not cells[2 * thread] or batch.work.fence != task.fence:
+                    continue
+                if position < len(batch.ids) and batch.ids[position] == task.id:
+                    if not self._slow[thread]:
+                        self._slow[thread] = 1
+                        self._awake -= 1
+                    extend_cell(cells, thread, batch.work.ttr_ms, until_ns)
+                    return True
+        return False
+
+    def look(self) -> bool:
+        """Wakes threads for tasks that wait behind slow ones. Returns whether tasks wait."""
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        cells = self._journal.cells
+        with self._lock:
+            for thread, started in enumerate(cells[: 2 * self._started].tolist()[::2]):
+                if started and now - started > SLOW_NS and not self._slow[thread]:
+                    self._slow[thread] = 1
+                    self._awake -= 1
+            self._wake()
+            return bool(self._queue)
+
+    @property
+    def running(self) -> int:
+        """How many threads run tasks."""
+        return self._threads - self._asleep
+
+    def _wake(self) -> bool:
+        """Wakes or starts threads, as many as the first batch needs. Needs the lock.
+
+        Returns whether some tasks wait that got no thread of their own."""
+        while self._queue and not self._queue[0][0].positions:
+            self._queue.popleft()
+        if not self._queue:
+            return False
+        batch, pace = self._queue[0]
+        waiting = len(batch.positions) + len(self._queue) - 1
+        # The room may have become smaller than the number of long tasks that run. Short ones do not wait for them.
+        room = self._room.tasks if batch.work.is_long else self._room.most
+        needed = min(pace.threads - self._awake, waiting, room - self.running)
+        for _ in range(needed):
+            if self._asleep:
+                self._asleep -= 1
+                self._wakes.put(None)
+            elif not self._start():
+                return True
+            self._awake += 1
+        return needed < waiting
+
+    def _start(self) -> bool:
+        thread = self._free.pop()
+        try:
+            threading.Thread(target=self._run_thread, args=(thread,), daemon=True).start()
+        except RuntimeError:
+            self._free.append(thread)
+            if not self._threads:
+                raise
+            return False  # the machine lacks memory or processes: the threads that there are do all the work
+        self._threads += 1
+        self._started = max(self._started, thread + 1)
+        return True
+
+    # --- in the threads ----------------------------------------------------------------------------------------
+
+    def _run_thread(self, thread: int) -> None:
+        try:
+            self._thread_ids[thread] = threading.get_ident()
+            while self._work(thread):
+                pass
+        except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
+            leave(error)
+
+    def _work(self, thread: int) -> bool:
+        """Waits for a batch, and runs tasks of it. Returns False if this thread is not needed any more."""
+        found = self._next(thread)
+        if found is None:
+            return False
+        batch, pace = found
+        now = time.clock_gettime_ns(BOOT_CLOCK)
+        if now < pace.next_ns:
+            self._run(batch, thread)
+            return True
+        is_first = not pace.next_ns
+        pace.next_ns = now + MEASURE_NS
+        computed, queued = thread_times()
+        ran = self._run(batch, thread)
+        busy_ns = time.clock_gettime_ns(BOOT_CLOCK) - now
+        computed_until, queued_until = thread_times()
+        pace.measured(busy_ns - (queued_until - queued), computed_until - computed, self._awake)
+        if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules
+            self.samples[batch.work.handler] = ran, (computed_until - computed) // 1000
+        return True
+
+    def _next(self, thread: int) -> tuple[Batch, Pace] | None:
+        """Returns the batch that this thread continues with. Sleeps while it is not needed. None: the thread ends,
+        because it was not needed for long."""
+        while True:
+            with self._lock:
+                self._forget_slow(thread)
+                self._wake()
+                if self._queue and self._awake <= self._queue[0][1].threads:
+                    return self._queue[0]
+                self._awake -= 1
+                self._asleep += 1
+            while not self._is_woken():
+                with self._lock:
+                    if self._asleep:  # otherwise all sleepers were woken, so this one, too
+                        self._asleep -= 1
+                        self._threads -= 1
+                        self._free.append(thread)
+                        return None
+
+    def _is_woken(self) -> bool:
+        try:
+            self._wakes.get(timeout=IDLE_S)
+        except Empty:
+            return False
+        return True
+
+    def _forget_slow(self, thread: int) -> None:
+        self._journal.cells[2 * thread] = 0
+        if self._slow[thread]:
+            self._slow[thread] = 0
+            self._awake += 1
+
+    def _run(self, batch: Batch, thread: int) -> int:
+        """Runs tasks of a batch, until none is left or it is time to report. Returns how many."""
+        # The loop below uses only local names, because it runs a hundred thousand times a second.
+        clock, boot = time.clock_gettime_ns, BOOT_CLOCK
+        work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
+        is_check = work.mode is Mode.CHECK
+        bodies = work.bodies
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
+        lease, cells = self._journal.lease, self._journal.cells
+        latest = work.start_by_ms * 1_000_000 or sys.maxsize
+        decode, new_context, child = calls.decode, self._context.copy, forked
+        run = partial(calls.check, wait=self._wait) if is_check else calls.run
+        started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
+        done = Ended.UNSURE if is_check else Ended.DONE  # after a None
+        start_cell, task_cell = 2 * thread, 2 * thread + 1
+        take, end = batch.positions.popleft, self._ended.append
+        ran = 0
+        interruptible, is_closed = self._interruptible, self._interruptible.pop
+        self._batches[thread] = batch
+        now = clock(boot)
+        tell_at = now + TELL_NS
+        while True:
+            try:
+                position = take()
+            except IndexError:
+                break
+            if now >= lease[0] or now > latest:
+                why = TOO_LATE if now < lease[0] else "the node's lease ran out"
+                end(End(batch, position, now, now, Ended.NOT_STARTED, None, why))
+                continue
+            # First the start and then the position: the node may read between the two, and must not take this task
+            # for the former one, which began earlier.
+            cells[start_cell] = now
+            cells[task_cell] = entry | position
+            states[position] = started  # before decoding, which may crash the process, too
+            try:
+                arguments = decode(bodies[position])
+            except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+                states[position] = failed
+                end(
+                    End(batch, position, now, now, done if is_check else Ended.INVALID, None, one_line(error))
+                )
+                continue
+            task = CurrentTask(
+                ids[position], handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
+            )
+            ran += 1
+            text, note, trace, cause, again_ms = None, "", "", None, 0
+            how = done
+            interruptible[thread] = 1
+            try:
+                value = new_context().run(run, task, arguments)
+                if child:
+                    end_child()
+                if not is_closed(thread, 0):
+                    self._was_interrupted(thread)
+            except BaseException as error:  # noqa: BLE001 - SystemExit too: a handler must not end its worker
+                if child:
+                    end_child(error)
+                try:
+                    was_interrupted = not is_closed(thread, 0) and self._was_interrupted(thread)
+                except TimeIsUp:
+                    # It was raised only now, because the handler ended in a call that is not written in Python.
+                    was_interrupted = self._was_interrupted(thread)
+                if was_interrupted and not is_check and is_by_interruption(error):
+                    # The handler was interrupted somewhere, so nobody knows whether it took effect. Its mark stays
+                    # "started", as for coroutines.
+                    with self._lock:
+                        self._forget_slow(thread)
+                    self._on_doubt(task, End(batch, position, now, clock(boot), Ended.TIMED_OUT))
+                    now = clock(boot)
+                    continue
+                how, note, trace, cause, again_ms = failure_of(error, calls.is_final, bodies[position])
+                if is_check:
+                    how, note = done, note or one_line(error)
+                states[position] = MARKS.get(how, failed)
+                until = clock(boot)
+            else:
+                states[position] = finished
+                until = clock(boot)
+                if is_check:
+                    how = _CHECKED[value]
+                elif value is not None:
+                    text, note = encode_result(calls, value)
+            end(End(batch, position, now, until, how, text, note, trace, cause, again_ms))
+            if until - now > SLOW_NS or until > tell_at:
+                break
+            now = until
+        cells[start_cell] = 0
+        del self._batches[thread]
+        self._tell()
+        return ran

@@ -1,0 +1,255 @@
+"""The work journal: which tasks a node has handed to a worker process,
+and how far each has got. It survives kill -9.
+
+Each worker slot has one file, which the node and the worker map into their memory (MAP_SHARED). A byte that is
+stored there belongs to the page cache at once, so it survives the death of both processes. It may not survive the
+death of the machine, so the header has the machine's boot id.
+
+- The node writes *records*: an entry in the directory (fence, ids, place of the state bytes). It writes a record
+  before it sends the work. The last store, of one aligned word, makes the record valid. The node clears that word
+  only after the ledger has confirmed the settlement. Which parts of the data area are free is known only in the
+  node's memory.
+- The worker stores one *state byte* for each task, before and after it runs. In the *cells* it stores when each
+  of its running tasks began. So the node finds tasks that exceed their time-to-run, without a message for each
+  task. The cells are at the end of the file, and are no evidence.
+- A thread of the worker stores the *pulse* once a second while tasks run: the time, and the processor time of its
+  process. If the process goes on computing without it, a task keeps Python's interpreter lock. The event loop of
+  its coroutines stores the time, too. If only that one is old, a coroutine blocks the loop.
+- The node stores the *lease*: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
+  task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
+  The worker's reaper (worker/reaper.py) kills the worker then, unless it is still *unused*.
+
+The reaper holds an flock on the file until all programs that the worker has started are gone.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+import time
+import zlib
+from bisect import bisect_left
+from enum import IntEnum
+from pathlib import Path
+
+import msgspec
+
+from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.host import systems
+from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.worker.messages import Mode
+from oncekeeper.worker.reaper import LIFE_AT, UNUSED_AT
+
+MAGIC = b"OKWORK\r\n"
+VERSION = 1
+BOOT_ID_VARIABLE = "OK_BOOT_ID"  # lets a test reboot the machine
+
+HEADER = struct.Struct("<8sIIQ64s")  # magic, version, file bytes, incarnation, boot id; then its CRC32
+LEASE_AT = 128
+LOSSY_AT = 136  # 1: there was no room for some records, so a task without a record may have started
+PULSE_AT = 144
+ENTRIES_AT = 12288
+ENTRY = struct.Struct("<QIIIIII")  # fence, mode, data_at, runs, keys, count, crc; it follows the commit word
+ENTRY_BYTES = 64
+ENTRY_COUNT = 4096
+DATA_AT = ENTRIES_AT + ENTRY_BYTES * ENTRY_COUNT
+THREAD_CELLS = 512
+COROUTINE_CELLS = 4096
+CELL_COUNT = THREAD_CELLS + COROUTINE_CELLS
+"""Each cell is a pair of words: started_ns (0: nothing runs), entry << 32 | position."""
+CELLS_BYTES = 16 * CELL_COUNT
+FILE_BYTES = 4 * 1024 * 1024
+GRANULE = 64
+SOME_POSITION = 0xFFFFFFFF  # in a cell: the running task is the one that its state byte marks as started
+RUN = struct.Struct("<QQ")
+
+
+class State(IntEnum):
+    """A task's state byte."""
+
+    NOT_STARTED = 0
+    STARTED = 1
+    FINISHED = 2
+    FAILED = 3  # the handler raised, or was never called: by its own account it had no effect
+    REFUSED = 4  # as FAILED, and the handler said that another try would not help
+
+
+def read_boot_id() -> str:
+    """Returns the kernel's boot id, which is different after each start of the machine."""
+    return os.environ.get(BOOT_ID_VARIABLE) or systems.boot_id()
+
+
+def pack_header(size: int, incarnation: int, boot_id: str) -> bytes:
+    header = HEADER.pack(MAGIC, VERSION, size, incarnation, boot_id.encode()[:64])
+    return header + zlib.crc32(header).to_bytes(4, "little")
+
+
+def pack_ids(ids: Ids) -> bytes:
+    return b"".join([RUN.pack(start, count) for start, count in ids.runs]) + b"".join(ids.keys)
+
+
+def entry_crc(fence: int, mode: int, data_at: int, runs: int, keys: int, count: int, packed: bytes) -> int:
+    return zlib.crc32(ENTRY.pack(fence, mode, data_at, runs, keys, count, 0), zlib.crc32(packed))
+
+
+def extend_cell(cells: memoryview, cell: int, ttr_ms: int, until_ns: int) -> None:
+    """Lets the task in this cell run until then, by telling a later start. Never shortens its time."""
+    cells[2 * cell] = max(cells[2 * cell], until_ns - ttr_ms * 1_000_000)
+
+
+class Space:
+    """Finds room in the data area (first fit). It is only in the node's memory.
+    All sizes are multiples of GRANULE."""
+
+    def __init__(self, start: int, end: int) -> None:
+        self._free: list[tuple[int, int]] = [(start, end - start)]
+
+    def take(self, size: int) -> int | None:
+        for position, (at, length) in enumerate(self._free):
+            if length > size:
+                self._free[position] = (at + size, length - size)
+                return at
+            if length == size:
+                del self._free[position]
+                return at
+        return None
+
+    def give(self, at: int, size: int) -> None:
+        position = bisect_left(self._free, (at, 0))
+        if position < len(self._free) and self._free[position][0] == at + size:
+            size += self._free.pop(position)[1]
+        if position > 0 and sum(self._free[position - 1]) == at:
+            position -= 1
+            at, length = self._free.pop(position)
+            size += length
+        self._free.insert(position, (at, size))
+
+
+class Record(msgspec.Struct, eq=False):
+    """The node's view of one Work in the journal."""
+
+    entry: int
+    data_at: int
+    data_bytes: int
+    states_at: int
+    states: memoryview
+
+
+class Journal:
+    """The node's side of one journal."""
+
+    def __init__(self, path: Path, incarnation: int, boot_id: str, size: int = FILE_BYTES) -> None:
+        if size < DATA_AT + GRANULE:
+            raise ValueError(
+                f"size={size} must be at least {DATA_AT + GRANULE}: cells and directory come first"
+            )
+        self.path = path
+        cells_at = -(-size // GRANULE) * GRANULE
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            # Reserve the blocks now. On a full disk this raises an error; without it,
+            # a later store would end the process with SIGBUS.
+            systems.reserve(fd, cells_at + CELLS_BYTES)
+            self._map = mmap.mmap(fd, cells_at + CELLS_BYTES)
+        finally:
+            os.close(fd)
+        self._view = memoryview(self._map)
+        self._words = self._view.cast("Q")
+        self._entries = list(range(ENTRY_COUNT - 1, -1, -1))  # free ones, the lowest last
+        self._space = Space(DATA_AT, size - size % GRANULE)
+        self.cells = self._words[cells_at // 8 :]
+        self.data_bytes_max = size - size % GRANULE - DATA_AT
+        header = pack_header(cells_at + CELLS_BYTES, incarnation, boot_id)
+        self._view[: len(header)] = header
+
+    def put(
+        self, mode: Mode, fence: int, ids: Ids, count: int, state: int = State.NOT_STARTED
+    ) -> Record | None:
+        """Writes a record. Call it before the work is sent. Returns None if there is no room."""
+        packed = pack_ids(ids)
+        needed = -(-(len(packed) + count) // GRANULE) * GRANULE
+        if not self._entries:
+            return None
+        data_at = self._space.take(needed)
+        if data_at is None:
+            return None
+        entry = self._entries.pop()
+        states_at = data_at + len(packed)
+        view = self._view
+        view[data_at:states_at] = packed
+        states = view[states_at : states_at + count]
+        states[:] = bytes((state,)) * count
+        runs, keys = len(ids.runs), len(ids.keys)
+        crc = entry_crc(fence, mode, data_at, runs, keys, count, packed)
+        at = ENTRIES_AT + ENTRY_BYTES * entry
+        ENTRY.pack_into(view, at + 8, fence, mode, data_at, runs, keys, count, crc)
+        # This one aligned store makes the record valid. If the node is killed before it, the work was never sent.
+        # If it is killed after it, the record is complete.
+        self._words[at // 8] = 1
+        self._words[UNUSED_AT // 8] = 0
+        return Record(entry, data_at, needed, states_at, states)
+
+    def free(self, record: Record) -> None:
+        """Deletes a record. Call it only after the ledger has confirmed the settlement."""
+        self._words[(ENTRIES_AT + ENTRY_BYTES * record.entry) // 8] = 0
+        self._entries.append(record.entry)
+        self._space.give(record.data_at, record.data_bytes)
+
+    def needs(self, ids: Ids, count: int) -> int:
+        """Returns how many bytes of the data area a record would take."""
+        return -(-(16 * len(ids.runs) + KEY_BYTES * len(ids.keys) + count) // GRANULE) * GRANULE
+
+    def set_lease(self, until_ns: int, may_start: bool = True) -> None:
+        """Lets the process live until then, and start tasks if ``may_start``."""
+        self._words[LIFE_AT // 8] = until_ns
+        self._words[LEASE_AT // 8] = until_ns if may_start else 0
+
+    def set_lossy(self) -> None:
+        self._words[LOSSY_AT // 8] = 1
+
+    @property
+    def pulse(self) -> tuple[int, int, int]:
+        """When the worker's thread was last here, how long the process had computed then, and when its event loop
+        was last here (ns)."""
+        at = PULSE_AT // 8
+        return self._words[at], self._words[at + 1], self._words[at + 2]
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the slot's process has never got a task."""
+        return bool(self._words[UNUSED_AT // 8])
+
+    def reset(self) -> None:
+        """Clears the cells. Call it before another process takes the slot over."""
+        self._words[UNUSED_AT // 8] = 1
+        for position in range(0, len(self.cells), 2):
+            if self.cells[position]:
+                self.cells[position] = 0
+
+
+class WorkerJournal:
+    """The worker's side of one journal: it reads the lease, and writes cells and state bytes."""
+
+    def __init__(self, path: str) -> None:
+        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._map = mmap.mmap(fd, os.fstat(fd).st_size)
+        os.close(fd)
+        # A process that a handler forked cannot write here. Its first mark ends it.
+        systems.hide_from_forks(self._map)
+        self._view = memoryview(self._map)
+        words = self._view.cast("Q")
+        self.lease = words[LEASE_AT // 8 : LEASE_AT // 8 + 1]
+        self._pulse = words[PULSE_AT // 8 : PULSE_AT // 8 + 3]
+        self.cells = words[-2 * CELL_COUNT :]
+
+    def beat(self) -> None:
+        self._pulse[0] = time.clock_gettime_ns(BOOT_CLOCK)
+        self._pulse[1] = time.process_time_ns()
+
+    def turn(self) -> None:
+        """Called by the event loop."""
+        self._pulse[2] = time.clock_gettime_ns(BOOT_CLOCK)
+
+    def states(self, states_at: int, count: int) -> memoryview:
+        return self._view[states_at : states_at + count]
