@@ -28,7 +28,7 @@ from oncekeeper.node.operations.needs import (
     Queues,
     Status,
     Suspect,
-    Suspects,
+    SuspectList,
     needs,
 )
 
@@ -133,7 +133,7 @@ class Watcher:
         queues = _convert(raw_queues, Queues).queues
         suspects: tuple[Suspect, ...] = ()
         if status.held:
-            suspects = _convert(await self._ask(f"/v1/suspects?limit={HELD_MAX}"), Suspects).suspects
+            suspects = _convert(await self._ask(f"/v1/suspects?limit={HELD_MAX}"), SuspectList).suspects
         causes = await self._causes(status.tasks.get("dead", 0))
         point = self._point(status)
         if point is not None:

@@ -1,8 +1,8 @@
 """What the HTTP layer and the operations need from the running node, and the errors that they raise.
 
-``RunningNode`` in node/local_api.py implements ``NodeFacade``; tests have an implementation of their own.
+``LocalNodeApi`` in node/local_api.py implements ``NodeApi``; tests have an implementation of their own.
 Everything runs on the node's event loop. Work that would block it runs in threads: work on the task log by
-``with_log``, and reads of the history because ``Records`` may be read from any thread.
+``with_log``, and reads of the history because ``HistoryStore`` may be read from any thread.
 
 The merged views (``/v1/status`` and ``/v1/tasks``) add up the ``LocalStatus`` of all nodes. So that they say
 "idle" only if it is true, a ``LocalStatus`` must show one moment of its node: its partitions reflect every ledger
@@ -24,7 +24,7 @@ from oncekeeper.log.port import Appended, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.history.model import TaskOutput
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.metrics import NodeCounts
@@ -218,12 +218,12 @@ class LedgerAndLog(Protocol):
         ...
 
 
-class NodeFacade(LedgerAndLog, Protocol):
+class NodeApi(LedgerAndLog, Protocol):
     @property
     def identity(self) -> NodeIdentity: ...
 
     @property
-    def records(self) -> Records: ...
+    def records(self) -> HistoryStore: ...
 
     @property
     def history(self) -> HistoryDatabase | None:
@@ -363,7 +363,7 @@ async def fresh(node: LedgerAndLog) -> bool:
 
 
 async def ask_all(
-    node: NodeFacade, path: str | Callable[[str], str], kind: type[T], timeout_ms: int = FAN_OUT_MS
+    node: NodeApi, path: str | Callable[[str], str], kind: type[T], timeout_ms: int = FAN_OUT_MS
 ) -> tuple[dict[str, T], dict[str, str]]:
     """Sends GET ``path`` (or the path for each name) to all other nodes at once.
 
@@ -393,7 +393,7 @@ async def ask_all(
 
 
 async def tell_all(
-    node: NodeFacade, path: str, body: Any, timeout_ms: int
+    node: NodeApi, path: str, body: Any, timeout_ms: int
 ) -> dict[str, PeerAnswer | PeerUnreachable]:
     """Posts to all other nodes at once. Returns each answer, whatever its status is, or why there is none."""
 

@@ -87,7 +87,7 @@ class UnseenTasks:
         return (Span(len(ids), Outcome.NEW),)
 
 
-class Witness(Protocol):
+class Recorder(Protocol):
     """Records what this node proposes to the ledger and what the ledger answers."""
 
     def called(self, commands: tuple[Command, ...]) -> int:
@@ -103,7 +103,7 @@ class Witness(Protocol):
         ...
 
 
-class NoWitness:
+class NoRecorder:
     def called(self, commands: tuple[Command, ...]) -> int:
         return 0
 
@@ -117,7 +117,7 @@ class NoWitness:
         pass
 
 
-class FileWitness:
+class FileRecorder:
     """Writes each event as one line, in one write to a file opened for appending, so that it survives a SIGKILL.
 
     Times are CLOCK_BOOTTIME, which all processes of the machine share.
@@ -154,5 +154,5 @@ class FileWitness:
             os.write(self._file, self._encode(line) + b"\n")
 
 
-def witness(path: str, node: str) -> Witness:
-    return FileWitness(Path(path), node) if path else NoWitness()
+def recorder(path: str, node: str) -> Recorder:
+    return FileRecorder(Path(path), node) if path else NoRecorder()

@@ -1,4 +1,4 @@
-"""Implements ``NodeFacade`` (node/api.py), which HTTP and the operations use,
+"""Implements ``NodeApi`` (node/api.py), which HTTP and the operations use,
 with the parts of the running node."""
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from oncekeeper.node.api import (
     PeerAnswer,
     Unavailable,
 )
-from oncekeeper.node.history.store import Records
-from oncekeeper.node.node import Service
+from oncekeeper.node.history.store import HistoryStore
+from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
@@ -48,12 +48,12 @@ RELEASE: Final = version("oncekeeper")
 """Read at the start, because the files of a newer release may be installed while this node runs."""
 
 
-class RunningNode:
-    def __init__(self, service: Service, history: HistoryDatabase | None = None) -> None:
+class LocalNodeApi:
+    def __init__(self, service: Node, history: HistoryDatabase | None = None) -> None:
         self._service = service
         self.history = history
         self.ledger = service.ledger
-        self.records = cast(Records, service.records)  # HTTP is served on real parts only
+        self.records = cast(HistoryStore, service.records)  # HTTP is served on real parts only
         self.counts = service.counts
         self.ring = service.parts.ring
         self.peers = service.parts.roster.http
@@ -102,7 +102,7 @@ class RunningNode:
 
     @property
     def deploys(self) -> Deploys | None:
-        return self._service.deploying
+        return self._service.deployer
 
     @property
     def handler_stats(self) -> Mapping[str, HandlerStats]:
@@ -149,7 +149,7 @@ class RunningNode:
         replica = service.replica.status()
         views = service.coordinator.partition_views()
         keeper = service.session
-        runs = service.deploying.runs if service.deploying is not None else None
+        runs = service.deployer.runs if service.deployer is not None else None
         return LocalStatus(
             node=service.config.node_id,
             incarnation=service.incarnation,

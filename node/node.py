@@ -25,27 +25,27 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.chaos_hooks import CrashPoint, UnseenTasks
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
-from oncekeeper.node.code.deployer import Deploying
+from oncekeeper.node.code.deployer import Deployer
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
-from oncekeeper.node.effects.delay_store import DelayKeeping
-from oncekeeper.node.effects.log_reader import Reading
-from oncekeeper.node.effects.other_apps import OtherNodes, waits_note
-from oncekeeper.node.effects.performer import Performing
-from oncekeeper.node.effects.position_committer import Committing
+from oncekeeper.node.effects.delay_effects import DelayEffects
+from oncekeeper.node.effects.log_reader import LogReader
+from oncekeeper.node.effects.other_nodes import OtherNodes, waits_note
+from oncekeeper.node.effects.performer import Performer
+from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.effects.proposer import Proposer
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import recorded
-from oncekeeper.node.leader.delay_cleaner import Leftovers
+from oncekeeper.node.leader.delay_cleaner import DelayCleaner
 from oncekeeper.node.leader.log_cleaner import LogCleaner
 from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
-from oncekeeper.node.leader.schedule_firer import ScheduleDriver
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
-from oncekeeper.node.leader.task_requeuer import Sweeping
+from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.operations.wait import SettledWaiters
@@ -61,7 +61,7 @@ from oncekeeper.node.pools.events import (
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.restored import Recovery
-from oncekeeper.node.session.assignment import Assigning
+from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
 from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersDiffer
@@ -69,7 +69,7 @@ from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.session.testimony import Testifying
-from oncekeeper.node.telemetry.task_log import TaskLog
+from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
     Advance,
@@ -106,7 +106,7 @@ STOP_LOOK_S = 0.1
 NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind)
 
 
-class Service:
+class Node:
     def __init__(self, parts: Parts) -> None:
         config = parts.config
         self.config = config
@@ -119,11 +119,11 @@ class Service:
         self.replica = parts.make_replica(
             self.ledger, self._applied, self._replica_status, self._fatal, self._restored
         )
-        self.witness = parts.witness
+        self.recorder = parts.recorder
         self.counts = parts.counts
-        self.proposer = Proposer(self.replica, parts.proposer_name, self.witness, self.counts.proposals)
+        self.proposer = Proposer(self.replica, parts.proposer_name, self.recorder, self.counts.proposals)
         # People's requests have a proposer of their own. Otherwise heartbeats and claims would wait behind them.
-        self.requests = Proposer(self.replica, parts.proposer_name ^ 1, self.witness)
+        self.requests = Proposer(self.replica, parts.proposer_name ^ 1, self.recorder)
         self.coordinator = Coordinator(
             cast(Ledger, UnseenTasks(self.ledger)) if config.claims_unseen else self.ledger,
             CoordinatorSettings(
@@ -169,10 +169,10 @@ class Service:
             str(config.http),
         )
         self._reach = ReachKeeper(self.guard, self.clock)
-        self._disk = PatientLog(self.log, self.notes, self.guard.until_sure)
-        self.deploying: Deploying | None = None
+        self._disk = RetryingLog(self.log, self.notes, self.guard.until_sure)
+        self.deployer: Deployer | None = None
         if parts.bundles is not None:
-            self.deploying = Deploying(
+            self.deployer = Deployer(
                 config,
                 parts.bundles,
                 self.pools,
@@ -181,10 +181,10 @@ class Service:
                 self.notes,
                 self._check_handlers,
             )
-        self.delays = DelayKeeping(
+        self.delays = DelayEffects(
             self.log, self._disk, self.coordinator, self.clock, self.crash, self.notes, self._feed
         )
-        self._performing = Performing(
+        self._performer = Performer(
             self.coordinator,
             self.clock,
             proposer=self.proposer,
@@ -193,13 +193,13 @@ class Service:
             log=self._disk,
             guard=self.guard,
             may_start=self._reach.may_start,
-            reading=Reading(
+            reading=LogReader(
                 self.log, self.guard, self.records, self.notes, wants=self.coordinator.wants, feed=self._feed
             ),
             delays=self.delays,
             crash=self.crash,
             counts=self.counts,
-            task_log=TaskLog(config.log_executed, tells_errors=not config.encryption_keys),
+            outcome_logger=OutcomeLogger(config.log_executed, tells_errors=not config.encryption_keys),
             outputs=self.outputs,
             wake=parts.wake.wake,
             barrier=self._barrier,
@@ -209,7 +209,7 @@ class Service:
             spawn=self._spawn,
             on_failed=self._fatal,
         )
-        self._assigning = Assigning(config, self.log, self.ledger, self.session, self.notes, self._feed)
+        self._assignment = Assignment(config, self.log, self.ledger, self.session, self.notes, self._feed)
         self.fitness = Fitness(
             config,
             self.log,
@@ -218,20 +218,22 @@ class Service:
             self.ledger,
             self.session,
             self.notes,
-            self._assigning.assign,
+            self._assignment.assign,
         )
-        self._committing = Committing(self.coordinator, self._disk, self.crash)
+        self._committer = PositionCommitter(self.coordinator, self._disk, self.crash)
         self._testifying = Testifying(
             config.node_id, self.incarnation, parts.evidence, self.ledger, self.proposer
         )
-        self._sweeping = Sweeping(
+        self._requeuer = TaskRequeuer(
             self.ledger,
             self._disk,
             is_leader=self._leads,
             barrier=self._barrier,
             wake=parts.wake.wake,
         )
-        self._leftovers = Leftovers(self.ledger, self._disk, lambda: self.replica.is_leader, self._barrier)
+        self._delay_cleaner = DelayCleaner(
+            self.ledger, self._disk, lambda: self.replica.is_leader, self._barrier
+        )
         self._cleaner = LogCleaner(
             self.log,
             config.log_keep_ms,
@@ -255,14 +257,14 @@ class Service:
             self._heard_of_members,
         )
         parts.roster.on_removed = self._removed
-        self.schedules = self._schedule_driver()
+        self.schedules = self._schedule_firer()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stop = asyncio.Event()
         self._exit_code = 0
         self._is_removed = False
 
     def _expects(self, handler: str) -> bool:
-        return self.deploying is not None and self.deploying.expects(handler)
+        return self.deployer is not None and self.deployer.expects(handler)
 
     # --- starting and stopping ------------------------------------------------------------------------------
 
@@ -288,7 +290,7 @@ class Service:
         Returns the process's exit code.
         """
         if self.log.group is not None:
-            self.log.group.listen(self._assigning.assign, self._woken)
+            self.log.group.listen(self._assignment.assign, self._woken)
         self.delays.watch()
         await self.parts.wake.listen(self._woken)
         await http.start()
@@ -338,21 +340,21 @@ class Service:
         self.incarnation = self._next_incarnation(seen + 1)
         await self._versions.raise_new_ledger()
         await self._be_admitted()
-        if self.config.app and not (self.deploying is not None and self.deploying.is_behind):
+        if self.config.app and not (self.deployer is not None and self.deployer.is_behind):
             self.schedules.declare(self.pools.handlers)
         self._spawn(self._keep_time())
         self._spawn(self._silent.run())
-        self._spawn(self._committing.run())
+        self._spawn(self._committer.run())
         self._spawn(self._reach.run())
         self._spawn(self._look_around())
-        self._spawn(self._sweeping.run())
-        self._spawn(self._leftovers.run())
+        self._spawn(self._requeuer.run())
+        self._spawn(self._delay_cleaner.run())
         self._spawn(self._renewer.run())
         self._spawn(self._cleaner.run())
         if self.config.app:
             self._spawn(self.fitness.run())
-        if self.deploying is not None:
-            self._spawn(self.deploying.follow())
+        if self.deployer is not None:
+            self._spawn(self.deployer.follow())
         self._spawn(self._versions.run())
         self._spawn(self._members.run())
         self._spawn(self.session.run(self.incarnation))
@@ -382,7 +384,7 @@ class Service:
         # The work journals do not name this incarnation. So nobody testifies that the tasks that are put in doubt
         # under it never started.
         alone = self.parts.incarnations.next()
-        log = PatientLog(self.log, self.notes)
+        log = RetryingLog(self.log, self.notes)
         recovery = Recovery(
             self.parts.restore_note,
             self.config,
@@ -416,8 +418,8 @@ class Service:
         self._spawn(self.guard.run())
 
     async def _start_pools(self) -> None:
-        if self.deploying is not None:
-            await self.deploying.begin()
+        if self.deployer is not None:
+            await self.deployer.begin()
         if not self.config.app:
             return
         await self.pools.start()
@@ -442,7 +444,7 @@ class Service:
                 while not self.coordinator.idle and self._exit_code == 0:
                     await asyncio.sleep(0.01)
                 if self._exit_code == 0:
-                    await self._committing.commit()
+                    await self._committer.commit()
         if not self.coordinator.idle:
             _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
         with contextlib.suppress(TimeoutError):
@@ -514,7 +516,7 @@ class Service:
             is_ours = not isinstance(error, WorkerStartError)  # that one names the place in the application
             _log.critical("the node stops: %s", error, exc_info=error if is_ours else None)
             self._exit_code = self._exit_code or 1
-        self._performing.end()
+        self._performer.end()
         self.pools.kill_all()
         self._stop.set()
 
@@ -562,7 +564,7 @@ class Service:
         self.delays.joined()
         self.incarnation = incarnation
         self._feed(m.SessionOpened(session))
-        self._assigning.assign()
+        self._assignment.assign()
         self.guard.hurry()
         self._spawn(self._testify(incarnation))
 
@@ -571,14 +573,14 @@ class Service:
 
     def _leased(self, deadline_ms: int) -> None:
         self.pools.set_lease(deadline_ms * 1_000_000)
-        self.witness.lease(self.session.session, deadline_ms, deadline_ms + self.config.fence_margin_ms)
+        self.recorder.lease(self.session.session, deadline_ms, deadline_ms + self.config.fence_margin_ms)
 
     def _fenced(self) -> None:
         # Kill the workers first. The lease has ended, so nothing else may delay this.
         self.pools.kill_all()
         self.counts.fenced += 1
         self._feed(m.SessionLost())
-        self._assigning.assign()
+        self._assignment.assign()
 
     async def _keep_time(self) -> None:
         """While this node leads, moves the ledger's clock on by the time that has passed here.
@@ -601,7 +603,7 @@ class Service:
     # --- the coordinator ------------------------------------------------------------------------------------
 
     def _feed(self, event: m.Event) -> None:
-        self._performing.feed(event)
+        self._performer.feed(event)
 
     def stop_task(self, task_id: TaskId) -> None:
         self._feed(m.TaskStopped(task_id))
@@ -630,14 +632,14 @@ class Service:
 
     def _applied(self, index: int, payload: bytes, result: object) -> None:
         assert isinstance(result, Effects)
-        self.witness.applied(index, payload)
+        self.recorder.applied(index, payload)
         if self.ledger.now_ms >= self._comparison.due_ms:
             self._comparison.take(is_member=self.session.session != 0)
         if result.repeated:
             return
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
             self._silent.heard()
-            asyncio.get_running_loop().call_soon(self._assigning.look)
+            asyncio.get_running_loop().call_soon(self._assignment.look)
         if result.events:
             events = recorded(result, self.clock.wall_ms())
             if events:
@@ -654,21 +656,21 @@ class Service:
         look at everything that they may have changed."""
         _log.info("caught up by a snapshot of entry %d", index)
         self._comparison.restored()
-        asyncio.get_running_loop().call_soon(self._assigning.assign)
+        asyncio.get_running_loop().call_soon(self._assignment.assign)
         asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(None))
 
     def _noticed(self, event: object) -> None:
         match event:
             case SessionOpened() | SessionClosed():
-                asyncio.get_running_loop().call_soon(self._assigning.assign)
+                asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():
-                self._performing.soon()
+                self._performer.soon()
             case Deleted(ids):
                 asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(ids))
             case Freed(ids) | Resolved(ids):
-                self._performing.soon()
+                self._performer.soon()
                 if self._leads():
-                    self._spawn(self._sweeping.those(ids))
+                    self._spawn(self._requeuer.those(ids))
             case ScheduleChanged():
                 self.schedules.wake()
             case _:
@@ -680,7 +682,7 @@ class Service:
             self._begin_to_lead()
 
     def _begin_to_lead(self) -> None:
-        self._spawn(self._sweeping.all())
+        self._spawn(self._requeuer.all())
         self.schedules.wake()
 
     def _leads(self) -> bool:
@@ -688,7 +690,7 @@ class Service:
         the ledger may not know what became of them."""
         return self.replica.is_leader and self.guard.is_admitted
 
-    def _schedule_driver(self) -> ScheduleDriver:
+    def _schedule_firer(self) -> ScheduleFirer:
         async def propose(commands: tuple[Command, ...]) -> tuple[Answer, ...]:
             return (await self.proposer.propose(commands)).answers
 
@@ -705,7 +707,7 @@ class Service:
             appended = await self.parts.log.run(lambda log: log.append(opened))
             self.parts.wake.wake({place.partition for place in appended})
 
-        return ScheduleDriver(
+        return ScheduleFirer(
             self.ledger,
             node=self.config.node_id,
             late_ms=self.config.schedule_late_ms,
@@ -731,7 +733,7 @@ class Service:
             self.counts.loop_lags.add(max(0.0, self.clock.monotonic_ms() - wake_ms) / 1000)
             self._woken(None)
             self._compare_ledgers()
-            self._assigning.look()
+            self._assignment.look()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks
             self.pools.forget_doubts(self._open_fences)
 

@@ -16,7 +16,7 @@ ANSWER_BYTES_MAX = 64 * 1024 * 1024
 
 
 class PeerClient:
-    """An implementation of ``NodeFacade.ask_peer``: one pooled HTTP session to all peers."""
+    """An implementation of ``NodeApi.ask_peer``: one pooled HTTP session to all peers."""
 
     def __init__(
         self, addresses: Mapping[str, str], token: str, tls: Mapping[str, ssl.SSLContext] | None = None

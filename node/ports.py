@@ -1,6 +1,6 @@
 """The protocols through which a node uses clocks, disks, sockets and processes.
 
-So the same node (``Service`` in node/node.py) runs on real parts, which node/system.py builds, and on those of a
+So the same node (``Node`` in node/node.py) runs on real parts, which node/system.py builds, and on those of a
 simulation in virtual time.
 """
 
@@ -15,7 +15,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import Item, TaskLog
-from oncekeeper.node.chaos_hooks import Witness
+from oncekeeper.node.chaos_hooks import Recorder
 from oncekeeper.node.cluster.bundles import BundleStore
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.roster import Roster
@@ -47,7 +47,7 @@ class Clock(Protocol):
         ...
 
 
-class LogReader(Protocol):
+class LogReads(Protocol):
     """The methods of a TaskLog (oncekeeper/log/port.py) with which a node reads its partitions."""
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]: ...
@@ -56,7 +56,7 @@ class LogReader(Protocol):
 
 
 class ReadSpan(NamedTuple):
-    """The arguments of LogReader.read."""
+    """The arguments of LogReads.read."""
 
     partition: int
     offset: int
@@ -153,7 +153,7 @@ class LogPart(Protocol):
 
     def ask(
         self,
-        work: Callable[[LogReader], T],
+        work: Callable[[LogReads], T],
         answer: Callable[[T], None],
         failed: Callable[[LogUnusable], None],
     ) -> None:
@@ -163,7 +163,7 @@ class LogPart(Protocol):
         ...
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
-        """Reads tasks like LogReader.read, and answers like ``ask``, but in any order."""
+        """Reads tasks like LogReads.read, and answers like ``ask``, but in any order."""
         ...
 
     async def run(self, work: Callable[[TaskLog], T]) -> T: ...
@@ -334,7 +334,7 @@ class Parts:
     """(ledger, on_applied, on_status, on_fatal, on_restored) -> the replica, not started."""
     make_pools: Callable[[int, Callable[[list[Report]], None], Callable[[PoolEvent], None]], WorkerPools]
     """(incarnation, on_reports, on_event) -> the pools, not started."""
-    witness: Witness
+    recorder: Recorder
     """Records what this node proposes and what the ledger answers, for the checkers of chaos/."""
     ask_peer: Callable[..., Awaitable[Any]]
     close_peers: Callable[[], Awaitable[None]]

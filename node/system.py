@@ -19,8 +19,8 @@ from oncekeeper.connection.discovery import http_token
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.log.plugins import plugin_of, ring_of, source_of
-from oncekeeper.node.api import NodeFacade
-from oncekeeper.node.chaos_hooks import witness
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.chaos_hooks import recorder
 from oncekeeper.node.cluster.bundles import DEPLOYED, BundleStore, read_public_keys
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig
 from oncekeeper.node.cluster.directory import UNBORN, read_secret
@@ -39,10 +39,10 @@ from oncekeeper.node.cluster.tls import NodeTls, load_tls
 from oncekeeper.node.effects.log_access import GroupLog, LogThread, RemoteLog
 from oncekeeper.node.effects.wake import LoopbackWake
 from oncekeeper.node.history.model import Finished
-from oncekeeper.node.history.store import Records, RecordsLimits
+from oncekeeper.node.history.store import HistoryStore, RecordsLimits
 from oncekeeper.node.http.server import HttpServer
-from oncekeeper.node.local_api import RunningNode
-from oncekeeper.node.node import Service
+from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.node import Node
 from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
 from oncekeeper.node.pools.evidence import Evidence, forget, lives, name_incarnation, read_testimony
@@ -220,7 +220,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     ring = ring_of(config.log_place)
     log, wake = log_parts(config, roster.wake_ports)
     history = config.data_dir / "history.db"
-    records = Records(
+    records = HistoryStore(
         history,
         RecordsLimits(keep_ms=config.history_keep_ms, rows_max=config.history_queue_max),
         ring=ring,
@@ -249,7 +249,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         restore_note=restore_note,
         make_replica=make_replica,
         make_pools=make_pools,
-        witness=witness(config.record_history, config.node_id),
+        recorder=recorder(config.record_history, config.node_id),
         bundles=bundle_store(config),
         ask_peer=peers.ask,
         close_peers=peers.close,
@@ -265,7 +265,7 @@ def bundle_store(config: NodeConfig) -> BundleStore | None:
     return BundleStore(folder, read_public_keys(config.deploy_keys), config.cluster_id)
 
 
-def history_shipping(config: NodeConfig, path: Path, records: Records) -> ShippingPart:
+def history_shipping(config: NodeConfig, path: Path, records: HistoryStore) -> ShippingPart:
     from oncekeeper.node.history.shipper import ShipperConfig
     from oncekeeper.node.history.shipping import Shipping
 
@@ -292,7 +292,7 @@ async def finished_tasks(config: NodeConfig, ids: Ids) -> list[Finished]:
         return await database.ask(database.finished, ids)
 
 
-def http_server(node: NodeFacade, config: NodeConfig, secret: bytes, tls: NodeTls | None) -> HttpServer:
+def http_server(node: NodeApi, config: NodeConfig, secret: bytes, tls: NodeTls | None) -> HttpServer:
     http_tls = tls if config.http_tls else None
     names = {config.peers[config.node_id].http.host} | (http_tls.hosts if http_tls else set())
     return HttpServer(node, config.http, http_token(secret), frozenset(names), http_tls)
@@ -323,8 +323,8 @@ async def run_node(config: NodeConfig) -> int:
     os.environ["ONCEKEEPER_CLUSTER"] = str(config.cluster_dir)  # for handlers that submit
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
     secret, tls = read_secret(config.cluster_dir), load_tls(config)
-    service = Service(real_parts(config, secret, tls, umask))
-    node = RunningNode(service, history_database(config))
+    service = Node(real_parts(config, secret, tls, umask))
+    node = LocalNodeApi(service, history_database(config))
     http = http_server(node, config, secret, tls)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(service.callback_failed)

@@ -23,7 +23,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
-from oncekeeper.connection.queries import TaskQuestions
+from oncekeeper.connection.queries import TaskQueries
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import NO_IDS, Ids, keyed_id
 from oncekeeper.encryption.keyring import KeyMissing
@@ -110,7 +110,7 @@ class Stored(NamedTuple):
         return None if self.known is None else self.known == 0
 
 
-class Client(TaskQuestions):
+class Client(TaskQueries):
     """Safe for threads, and in a forked child. Opens the log and connections only when it needs them.
 
     ``cluster``: see find_cluster.

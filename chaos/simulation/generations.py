@@ -43,7 +43,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
-from oncekeeper.node.node import Service
+from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, PutQueue
 from oncekeeper.raft.ledger.versions import NEWEST
 
@@ -133,7 +133,7 @@ class _Site:
         self.logs = {name: _Connection(run) for name in world.first}
         world.log = run.programs
         cast(Any, world).log_of = self.logs.__getitem__
-        world.witness = world.limits = cast(Any, _Unwatched())
+        world.judge = world.limits = cast(Any, _Unwatched())
         world.effects, world.handlers, world.crashy = run.effects, (*HANDLERS, *WAITING), 0.0
         world.speaks = dict.fromkeys(world.machines, NEWEST)
         world.session_ms, world.margin_ms, world.heartbeat_ms = SESSIONS[0]
@@ -157,7 +157,7 @@ class _Site:
             process.die()
 
     @property
-    def working(self) -> list[Service]:
+    def working(self) -> list[Node]:
         services = (each.service for each in self.nodes.processes.values() if each.alive)
         return [service for service in services if service is not None and service.takes_work]
 
@@ -348,7 +348,7 @@ class _Run:
 
         self._wait(step, span_s if until is None else 5.0)
 
-    async def _submit_numbered(self, service: Service) -> None:
+    async def _submit_numbered(self, service: Node) -> None:
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await service.until_ids_are_safe(500)
             (answer,) = (await service.requests.propose((AllocateIds(2),), 500)).answers

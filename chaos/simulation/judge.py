@@ -38,7 +38,7 @@ LEDGER_AHEAD_MS = 4000.0
 drift."""
 
 
-class Witness(RunRecord):
+class Judge(RunRecord):
     def __init__(
         self,
         scheduler: Scheduler,

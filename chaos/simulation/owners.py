@@ -79,10 +79,10 @@ class _WorkerClient(Client):
     def _told(self, batches: Sequence[TaskBatch], appended: Any) -> bool:
         if appended is None:
             return False
-        witness = self._world.witness
+        judge = self._world.judge
         for batch in batches:
-            witness.expected_links.stored(batch.ids)
-            witness.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=witness.t_ns)
+            judge.expected_links.stored(batch.ids)
+            judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
         self._world.wake(frozenset(place.partition for place in appended))
         return True
 
@@ -97,7 +97,7 @@ class Owners:
 
     def run(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
         """Runs a handler to its end. ``effect`` is what it does; None: it raises."""
-        links = self._world.witness.expected_links
+        links = self._world.judge.expected_links
         if work.handler not in PARENTS or links.is_owned(task_id) or crc32(id_text(task_id).encode()) % 3:
             if effect is not None:
                 effect()

@@ -29,14 +29,14 @@ from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
 from oncekeeper.chaos.simulation.machines.loop import Killed, current
 from oncekeeper.chaos.simulation.machines.workers import (
     MachineTime,
-    SimulatedCrew,
+    SimulatedSupervisor,
     WorkerProcess,
 )
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, Options
 from oncekeeper.dedup.bloom import BloomFilter
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.coordinator.slices import TaskSlice
-from oncekeeper.node.node import Service
+from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings, LedgerState
 
@@ -63,10 +63,10 @@ def _die() -> None:
     raise Killed
 
 
-_service_fatal = Service._fatal
+_service_fatal = Node._fatal
 
 
-def _fatal(service: Service, error: BaseException) -> None:
+def _fatal(service: Node, error: BaseException) -> None:
     """Records the error that stops a node, and then stops it as usual."""
     process = current.loop.process
     process.service_failed(error)
@@ -84,7 +84,7 @@ def patched(seed: int, options: Options) -> Iterator[None]:
     settings = None
     places: list[tuple[Any, str, Any]] = [
         (oncekeeper.node.pools.pools, "time", MachineTime),
-        (oncekeeper.node.pools.pools, "Crew", SimulatedCrew),
+        (oncekeeper.node.pools.pools, "WorkerSupervisor", SimulatedSupervisor),
         (oncekeeper.node.pools.supervisor, "time", MachineTime),
         (oncekeeper.node.pools.supervisor, "WorkerProcess", WorkerProcess),
         (oncekeeper.node.pools.slot, "time", MachineTime),
@@ -98,7 +98,7 @@ def patched(seed: int, options: Options) -> Iterator[None]:
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
         (oncekeeper.node.leader.schedule_firer, "BACKLOG_MAX", BACKLOG_MAX),
         (oncekeeper.node.session.ledger_comparison, "EVERY_MS", 1_000),
-        (Service, "_fatal", _fatal),
+        (Node, "_fatal", _fatal),
         (TaskSlice, "checks_moves", True),
         (oncekeeper.raft.consensus.pysyncobj, "_clock", _library_clock),
         (oncekeeper.raft.storage.snapshot_file, "_with_pauses", iter),  # those would be pauses in real time

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from oncekeeper.chaos.invariants.check import judge
+from oncekeeper.chaos.invariants import check
 from oncekeeper.chaos.invariants.task_life import TERMINAL, State
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES
@@ -46,7 +46,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import ENQUEUE, Delayed
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import ENQUEUED
-from oncekeeper.node.node import Service
+from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.state import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
 
@@ -82,8 +82,8 @@ class Cluster:
         self.seed = seed
         world = self.world = World(seed, options)
         self.scheduler = world.scheduler
-        self.witness = world.witness
-        self.witness.history.forgets = options.long_lives
+        self.judge = world.judge
+        self.judge.history.forgets = options.long_lives
         self.log = world.log
         self.nodes = SimulatedNodes(world)
         self.clients = Clients(world)
@@ -137,40 +137,40 @@ class Cluster:
             with watching(lambda: self.scheduler.steps):
                 self.scheduler.run(self.world.healed_s + HEALED_S + 1.0)
         except Hung as error:
-            self.witness.violated(13, f"something spins: {error}")
+            self.judge.violated(13, f"something spins: {error}")
         except Exception as error:  # noqa: BLE001  # a bug that was planted may show itself anywhere
-            self.witness.violated(13, f"a step raised {error_text(error)}")
-        if not self.witness.violations:
+            self.judge.violated(13, f"a step raised {error_text(error)}")
+        if not self.judge.violations:
             self._judge()
-        events = repr([event[:3] for event in self.witness.events])
+        events = repr([event[:3] for event in self.judge.events])
         self.nodes.close()
         self.clients.loop.close_all()
         return Report(
             seed=self.seed,
             nodes=len(world.first),
-            violations=self.witness.violations,
+            violations=self.judge.violations,
             digest=f"{self.scheduler.trace:016x}-{_crc(events):08x}",
             virtual_s=self.scheduler.now,
             steps=self.scheduler.steps,
-            tasks=len(self.witness.history.submitted),
+            tasks=len(self.judge.history.submitted),
             effects=sum(self.world.effects.values()),
             faults=self.faults.names,
-            reached=self.witness.reached,
-            events=self.witness.events,
+            reached=self.judge.reached,
+            events=self.judge.events,
         )
 
     def _look(self, _: float) -> None:
         """Checks whether all tasks have ended. Then the run ends; at the latest it ends at the time limit."""
         now = self.scheduler.now
         if self.scheduler.steps > STEPS_MAX:
-            self.witness.violated(13, f"{self.scheduler.steps:,} steps in {now:.1f} s: something spins")
+            self.judge.violated(13, f"{self.scheduler.steps:,} steps in {now:.1f} s: something spins")
             return
         if self.world.options.long_lives and now < self.world.healed_s + 3 * FORGET_MS / 1000:
             # continue until the ledger has forgotten the ended tasks, and the leader has checked the parked ones
             pass
         elif now > self.world.healed_s and self.clients.quiet:
             open_ids = self.world.open_tasks()
-            if not open_ids and not self.witness.timetables.owed and self._caught_up():
+            if not open_ids and not self.judge.timetables.owed and self._caught_up():
                 self.scheduler.clear()
                 return
             if now > self.world.healed_s + HEALED_S:
@@ -180,7 +180,7 @@ class Cluster:
                 self._hasten_search()
         elif now > self.world.healed_s + HEALED_S:
             text = f"{HEALED_S:.0f} s after healing {self.clients.busy} clients still wait for an answer"
-            self.witness.violated(13, text)
+            self.judge.violated(13, text)
             return
         self.scheduler.after(LOOK_S, self.world.driver, self._look, now)
 
@@ -200,7 +200,7 @@ class Cluster:
         for row in self.log.delays.due(range(PARTITIONS), 1 << 50, None, 1000):
             ids = [task_id for _, item in self.log.delays.fetch([row]) for task_id in item.batch.ids]  # type: ignore[union-attr]
             if row.due_ms > until_ms and all(self._may_leave_a_row(each, until_ms) for each in ids):
-                self.witness.reached.add("a row outlives its task")
+                self.judge.reached.add("a row outlives its task")
             else:
                 rows.append(row)
         return rows
@@ -208,7 +208,7 @@ class Cluster:
     def _may_leave_a_row(self, task_id: TaskId, until_ms: int) -> bool:
         """Whether the task has ended in such a way that nobody could delete its row: a cancel or a reschedule was
         cut short, or a clock that was far ahead started it."""
-        life, expected = self.witness.lives.get(task_id), self.witness.expected_starts
+        life, expected = self.judge.lives.get(task_id), self.judge.expected_starts
         if life is None or life.state not in TERMINAL:
             return False
         return task_id in expected.cut_short or (bool(life.fences) and expected.latest_ms(task_id) > until_ms)
@@ -222,7 +222,7 @@ class Cluster:
         for process in self.processes.values():
             if process.alive and (service := process.service) is not None and service._leads():
                 self._searched_for |= rows
-                self.witness.reached.add("the leader searches for a row")
+                self.judge.reached.add("the leader searches for a row")
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, service)
 
     def _was_stored_after_its_turn(self, row: Delayed) -> bool:
@@ -241,17 +241,17 @@ class Cluster:
         )
 
     def _stuck(self, open_ids: list[TaskId]) -> None:
-        lives = self.witness.lives
+        lives = self.judge.lives
         if open_ids:
             states = [
                 f"{id_text(each)} {lives[each].state.value if each in lives else 'new'}" for each in open_ids
             ]
             text = f"{HEALED_S:.0f} s after healing {len(open_ids)} tasks are open: {', '.join(states[:8])}"
-            self.witness.violated(13, text, *open_ids[:8])
+            self.judge.violated(13, text, *open_ids[:8])
             return
-        if owed := sorted(self.witness.timetables.owed):
+        if owed := sorted(self.judge.timetables.owed):
             text = f"{HEALED_S:.0f} s after healing firings that were decided are not in the log: {owed[:8]}"
-            self.witness.violated(SCHEDULES, text)
+            self.judge.violated(SCHEDULES, text)
             return
         ledgers = {
             name: (each.service.ledger.applied_index, each.service.ledger.version) if each.service else None
@@ -264,74 +264,70 @@ class Cluster:
             )
             if position != end
         }
-        self.witness.violated(
+        self.judge.violated(
             13,
             f"{HEALED_S:.0f} s after healing: applied {ledgers}; positions short of their ends: {behind}; "
             f"delayed: {self._kept()}",
         )
 
     def _judge(self) -> None:
-        witness = self.witness
+        judge = self.judge
         for name, process in self.processes.items():
             assert process.service is not None
             ledger = process.service.ledger
-            if ledger.applied_index < witness.highest:
-                text = (
-                    f"{name} applied up to {ledger.applied_index}, and {witness.highest} was applied before"
-                )
-                witness.violated(11, text)
+            if ledger.applied_index < judge.highest:
+                text = f"{name} applied up to {ledger.applied_index}, and {judge.highest} was applied before"
+                judge.violated(11, text)
                 return
-            witness.digest(name, ledger.applied_index, ledger)
+            judge.digest(name, ledger.applied_index, ledger)
             try:
                 ledger.check_invariants()
             except LedgerCorrupt as error:
-                witness.violated(10, f"the ledger of {name} contradicts itself: {error}")
+                judge.violated(10, f"the ledger of {name} contradicts itself: {error}")
                 return
-            witness.timetables.compare(name, ledger.schedules, ledger.firings)
+            judge.timetables.compare(name, ledger.schedules, ledger.firings)
             if self.world.options.long_lives:
                 continue  # the ledger has forgotten tasks, so its counters are lower
             counts = ledger.counts()
-            witness.history.counted = h.Counted(
-                counts.executed, counts.dead, counts.cancelled, counts.suspect
-            )
+            judge.history.counted = h.Counted(counts.executed, counts.dead, counts.cancelled, counts.suspect)
         aside = {task.id for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 10**6)}
-        witness.history.aside = aside
+        judge.history.aside = aside
         self._judge_restore()
-        for found in judge(witness.history):
+        for found in check.judge(judge.history):
             for sentence in found.wrong:
-                ids = tuple(each for each in witness.history.submitted if id_text(each) in sentence)
-                witness.violated(found.invariant.number, sentence, *ids)
-        for task_id, life in witness.lives.items():
+                ids = tuple(each for each in judge.history.submitted if id_text(each) in sentence)
+                judge.violated(found.invariant.number, sentence, *ids)
+        for task_id, life in judge.lives.items():
             count = self.world.effects[task_id]
             unseen = life.state is State.EXECUTED and count == 0 and life.by != "policy:skip"
-            if unseen and task_id in witness.history.submitted:
-                witness.violated(2, f"{id_text(task_id)} is executed, and never took effect", task_id)
+            if unseen and task_id in judge.history.submitted:
+                judge.violated(2, f"{id_text(task_id)} is executed, and never took effect", task_id)
 
         if not self.world.lost_ids:  # otherwise the backup may lack what a handler submitted
-            for task_id in witness.expected_links.lost():
+            for task_id in judge.expected_links.lost():
                 text = f"{id_text(task_id)} is executed, and what its handler submitted is lost"
-                witness.violated(LINKS, text, task_id)
+                judge.violated(LINKS, text, task_id)
 
     def _judge_restore(self) -> None:
         """Checks that no task that ran between the backup and the restore has run again, and that no id of that
         time was given out again."""
-        world, witness, ran = self.world, self.witness, self.world.ran_in_lost_time
-        revived = {each.id for each in witness.history.decisions if isinstance(each, h.Revived)}
+        world, judge, ran = self.world, self.judge, self.world.ran_in_lost_time
+        revived = {each.id for each in judge.history.decisions if isinstance(each, h.Revived)}
         for task_id in sorted(ran, key=id_text):
             # Allowed if a person has let it run again.
             if world.effects[task_id] > 1 and task_id not in revived:
-                witness.violated(2, f"{id_text(task_id)} ran in the lost time, and again", task_id)
-            del witness.history.submitted[task_id]
+                judge.violated(2, f"{id_text(task_id)} ran in the lost time, and again", task_id)
+            del judge.history.submitted[task_id]
         # Leave these tasks out of the history, because their first effect has no claim, which the other checks
         # would report.
-        witness.history.effects[:] = [each for each in witness.history.effects if each.id not in ran]
-        twice = [each for each in witness.history.submitted if each in world.lost_ids]
+        judge.history.effects[:] = [each for each in judge.history.effects if each.id not in ran]
+        twice = [each for each in judge.history.submitted if each in world.lost_ids]
         if twice:
-            witness.violated(2, f"{len(twice)} ids of the lost time were given out again", *twice[:8])
+            judge.violated(2, f"{len(twice)} ids of the lost time were given out again", *twice[:8])
 
 
-def _search(service: Service) -> None:
-    service._spawn(service._leftovers.sweep())
+def _search(service: Node) -> None:
+    service._spawn(service._delay_cleaner.sweep())
 
 
 def _crc(text: str) -> int:

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
-from oncekeeper.chaos.simulation.judge import Witness
+from oncekeeper.chaos.simulation.judge import Judge
 from oncekeeper.chaos.simulation.machines.loop import Actor, Clock, ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.machines.network import Network
 from oncekeeper.chaos.simulation.workload import (
@@ -29,7 +29,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
-from oncekeeper.node.node import Service
+from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, HandlerInfo, Work
 
@@ -93,7 +93,7 @@ class NodeLife(Protocol):
 
     name: str
     loop: ProcessLoop
-    service: Service | None
+    service: Node | None
     on_wake: Callable[[frozenset[int] | None], None] | None
 
     @property
@@ -138,7 +138,7 @@ class World:
 
         # Settings of the run's nodes, drawn from the seed.
         self.late_ms = self.random.choice(LATE_MS)
-        self.witness = Witness(self.scheduler, self.log, self.late_ms, self.happened, self.lease_left_ms)
+        self.judge = Judge(self.scheduler, self.log, self.late_ms, self.happened, self.lease_left_ms)
         self.network = Network(self.scheduler, self.machines, on_wire=seed % 8 == 1)
         self.compact_entries = self.random.choice((40, 90, 400))
         self.tail_entries = self.random.choice((5, 20))
@@ -181,7 +181,7 @@ class World:
             self.handlers = with_partner(seed)
         elif seed % 2 == 0 and not self.upgrades and not options.long_lives:  # older releases know no limits
             self.handlers = with_limits(seed)
-        self.limits = ExpectedLimits(self.witness, self.handlers)
+        self.limits = ExpectedLimits(self.judge, self.handlers)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
         """Runs handlers in runs in which some submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}
@@ -203,10 +203,10 @@ class World:
 
     def open_tasks(self) -> list[TaskId]:
         """Returns the acknowledged tasks that have not ended."""
-        lives = self.witness.lives
+        lives = self.judge.lives
         return [
             submitted.id
-            for submitted in self.witness.history.submitted.values()
+            for submitted in self.judge.history.submitted.values()
             if submitted.acknowledged
             and ((life := lives.get(submitted.id)) is None or life.state not in TERMINAL)
         ]
@@ -245,16 +245,16 @@ class World:
     def started(self, node: str, work: Work, task_id: TaskId) -> None:
         # Another node may have found that the task is due, and then given its partition to this one.
         latest_ms = max(clock.wall_peak_ms() for clock in self.clocks.values())
-        self.witness.started(node, work, task_id, latest_ms)
-        self.witness.expected_losses.started(work, task_id)
+        self.judge.started(node, work, task_id, latest_ms)
+        self.judge.expected_losses.started(work, task_id)
         if node in self.served:  # clients submit nothing to its queue
             text = f"{id_text(task_id)} starts on {node}, which does not serve its queue"
-            self.witness.violated(12, text, task_id)
+            self.judge.violated(12, text, task_id)
         self.happened("start", node, work)
 
     def effect(self, node: str, work: Work, task_id: TaskId, pid: int) -> None:
         self.effects[task_id] += 1
-        self.witness.effect(node, work, task_id, pid)
+        self.judge.effect(node, work, task_id, pid)
         self.happened("effect", node, work)
 
     def check(self, task_id: TaskId) -> Ended:
@@ -281,8 +281,8 @@ class World:
                 continue
             for item in self.log.read(number, before[number], 1 << 30, 1 << 30):
                 if isinstance(item, Fetched):
-                    self.witness.timetables.appended(item.batch)
-                    self.witness.placed(number, item.base, item.batch.ids)
+                    self.judge.timetables.appended(item.batch)
+                    self.judge.placed(number, item.base, item.batch.ids)
         return appended
 
     def wake(self, partitions: frozenset[int]) -> None:

@@ -142,7 +142,7 @@ class Member:
                 self._handed[work.number] = work
             case m.Read():
                 self._read(effect)
-            case m.StoreAside(ticket, tasks, notices=notices):
+            case m.Park(ticket, tasks, notices=notices):
                 self._world.log.park(tasks)
                 self._world.append(notices)
                 self._events.append(m.AsideStored(ticket))

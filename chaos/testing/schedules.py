@@ -19,7 +19,7 @@ from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.leader.schedule_firer import ScheduleDriver
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduling
@@ -48,7 +48,7 @@ class Scheduling:
         self.fired: dict[str, list[TaskId]] = {}
         """For each handler the tasks that its schedule has submitted, in their order."""
         self.trouble: dict[str, str] = {}
-        self._driver = ScheduleDriver(
+        self._driver = ScheduleFirer(
             world.ledger,
             node="test",
             late_ms=LATE_MS,

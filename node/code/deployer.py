@@ -21,7 +21,7 @@ from oncekeeper.node.cluster.bundles import BundleStore, Deployment, RefusedCode
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.settings import NodeConfig
 from oncekeeper.node.code.trial import Tried, try_code
-from oncekeeper.node.effects.other_apps import waits_note
+from oncekeeper.node.effects.other_nodes import waits_note
 from oncekeeper.node.pools.events import WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker.messages import HandlerInfo
@@ -48,7 +48,7 @@ def _stored() -> Iterator[None]:
 
 
 @define(eq=False, slots=False)
-class Deploying:
+class Deployer:
     """``check_handlers`` returns why this node could not run an application with these handlers; "" if it could."""
 
     _config: NodeConfig

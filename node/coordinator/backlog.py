@@ -26,7 +26,7 @@ from collections.abc import Iterable, Iterator
 from attrs import define, field
 
 from oncekeeper.node.coordinator.body_room import BodyRoom
-from oncekeeper.node.coordinator.delays import Deferring
+from oncekeeper.node.coordinator.delays import Delays
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.left_tasks import LeftLine
 from oncekeeper.node.coordinator.limit_gate import LimitGate
@@ -52,7 +52,7 @@ class Backlog:
     _partitions: Partitions
     _bodies: BodyRoom
 
-    store: Deferring | None = field(default=None, init=False)
+    store: Delays | None = field(default=None, init=False)
     """None: tasks cannot wait in the store without a time."""
     _old_ms: int = field(default=0, init=False)
     """Tasks that could run before this time (epoch) go to the store."""

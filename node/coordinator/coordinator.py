@@ -11,7 +11,7 @@
 events. Rules that hold:
 
 - a task is dispatched only under a fence that the ledger granted to the session that is open now;
-- this node claims an id at most once at a time (``Hands`` in node/coordinator/in_flight.py);
+- this node claims an id at most once at a time (``ClaimedIds`` in node/coordinator/in_flight.py);
 - a position moves over a task only when the ledger has the task executed, dead or cancelled, or when the task was
   durably parked, or durably stored until it is due. Settle first, then commit: the reverse order loses the task in
   a crash;
@@ -39,7 +39,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.body_room import BodyRoom, weight_of
 from oncekeeper.node.coordinator.dead_letters import (
-    Asides,
+    Parking,
     UndecodableBatch,
     batch_of,
     notices,
@@ -47,16 +47,16 @@ from oncekeeper.node.coordinator.dead_letters import (
 )
 from oncekeeper.node.coordinator.delays import (
     DEFERRING_MAX,
-    Deferring,
+    Delays,
     Found,
     due_by_message,
     is_far_retry,
     is_kept,
 )
 from oncekeeper.node.coordinator.dependents import Dependents, failed_before
-from oncekeeper.node.coordinator.due_queue import Dues, DueSettings
+from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.forwarding import LOOK_MS, Forwarding
-from oncekeeper.node.coordinator.in_flight import STUCK_MS, Claiming, Hands, Ticket, Working
+from oncekeeper.node.coordinator.in_flight import STUCK_MS, ClaimedIds, Claiming, Ticket, Working
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.learned_classes import SHORT
 from oncekeeper.node.coordinator.limit_gate import LimitGate
@@ -75,7 +75,7 @@ from oncekeeper.node.coordinator.settlements import (
 )
 from oncekeeper.node.coordinator.slices import SpanReader, State, TaskSlice, gather_ids, is_keyed, share_out
 from oncekeeper.node.coordinator.stops import Stops
-from oncekeeper.node.coordinator.suspects import Doubts
+from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import (
     Answered,
@@ -114,7 +114,7 @@ class Coordinator:
         self._draining = False
         self._numbers = itertools.count(1)
         self._partitions = Partitions(settings)
-        self._hands = Hands()
+        self._claimed_ids = ClaimedIds()
         self._tickets: dict[int, Ticket] = {}
         """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
         self._working = Working(self._numbers)
@@ -123,9 +123,9 @@ class Coordinator:
         self._confirming: dict[int, list[TaskSlice]] = {}
         self._other_apps = OtherApps()
         self._forwarding = Forwarding(settings.served, self._numbers)
-        self._doubts = Doubts(ledger, settings, self._numbers, self._other_apps)
-        self._asides = Asides(self._numbers)
-        self._delays: Deferring | None = None
+        self._suspects = Suspects(ledger, settings, self._numbers, self._other_apps)
+        self._parking = Parking(self._numbers)
+        self._delays: Delays | None = None
         self._dependents = Dependents(ledger, self._partitions)
         self._copies = SecondCopies(ledger, self._partitions, self._numbers)
         self._paused: frozenset[str] = frozenset()
@@ -153,8 +153,12 @@ class Coordinator:
         if self._stops:
             self._stops.look()
         if self._delays is None and self._settings.delays:
-            self._delays = Deferring(
-                self._partitions, self._numbers, Dues(DueSettings(), wall_ms), self._dependents, self._ledger
+            self._delays = Delays(
+                self._partitions,
+                self._numbers,
+                DueQueue(DueSettings(), wall_ms),
+                self._dependents,
+                self._ledger,
             )
         self._look_at_pauses()
         match event:
@@ -175,7 +179,7 @@ class Coordinator:
                     waiting = self.lanes.know(handlers)
                     self._gate.declare(handlers)
                     self._other_apps.forget_unfit()
-                    self._doubts.handlers = self.lanes.handlers
+                    self._suspects.handlers = self.lanes.handlers
                     for piece in waiting:
                         self._back(piece)
             case m.WasRead():
@@ -236,7 +240,7 @@ class Coordinator:
         times = [self._partitions.next_due_ms(), self.lanes.next_look_ms(), self._bodies.look_ms]
         # A look that cannot be done now would stay due, and one Tick follow the other.
         if self.session:
-            times.append(self._doubts.next_look_ms())
+            times.append(self._suspects.next_look_ms())
         if self._working:
             times.append(self._stuck_look_ms)
         if self._may_claim:
@@ -267,7 +271,7 @@ class Coordinator:
         gone = self._partitions.assign(positions)
         if gone:
             self.lanes.take_out(lambda piece: piece.partition in gone)
-            self._doubts.drop(gone)
+            self._suspects.drop(gone)
             self._other_apps.forget_unfit()
         self._dependents.assign(self._partitions.epochs())
         if self._delays is not None:
@@ -541,7 +545,7 @@ class Coordinator:
                 if self._delays is not None and due_by_message(piece) and not self._partitions.queues:
                     self._delays.ended(piece)
             case Outcome.SUSPECT:
-                self._doubts.add(piece, span.fence, self._now_ms)
+                self._suspects.add(piece, span.fence, self._now_ms)
             case Outcome.EARLY:
                 due_ms = self._now_ms + max(1, span.detail)
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
@@ -564,12 +568,12 @@ class Coordinator:
     # --- asking the ledger ------------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        self._effects.extend(self._doubts.look(self._now_ms, self.session))
+        self._effects.extend(self._suspects.look(self._now_ms, self.session))
         self._effects.extend(self._forwarding.moves())
-        self._effects.extend(self._doubts.unsure.take())
+        self._effects.extend(self._suspects.unsure.take())
         if unknown := self._other_apps.to_ask():
             self._effects.append(m.AskOthers(unknown))
-        for piece in self._doubts.returned.take():
+        for piece in self._suspects.returned.take():
             self._back(piece)
         self._park_held()
         if self._unsure and not self._confirming:
@@ -592,7 +596,7 @@ class Coordinator:
         """Proposes all that has gathered, in one proposal. Returns False if there was nothing to propose now."""
         ticket = Ticket(self.session)
         commands: list[Command] = []
-        for rule, pieces in self._doubts.rulings():
+        for rule, pieces in self._suspects.rulings():
             commands.append(rule)
             ticket.rulings.append(pieces)
         if self._may_claim:
@@ -641,7 +645,7 @@ class Coordinator:
                 continue
             scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
             lane = self.lanes.of(piece).number if scopes else 0
-            free, others = self._hands.take(piece)
+            free, others = self._claimed_ids.take(piece)
             for part in others:
                 self._wait(part, self._settings.held_look_ms, Outcome.HELD)
             for part in free:
@@ -687,7 +691,7 @@ class Coordinator:
 
     def _closed(self, piece: TaskSlice) -> None:
         """This node has no claim on the piece any more."""
-        self._hands.leave(piece)
+        self._claimed_ids.leave(piece)
         self.lanes.left(piece)
 
     def _claim_answered(self, session: int, claiming: Claiming, answer: object) -> None:
@@ -765,7 +769,7 @@ class Coordinator:
     # --- what workers report ----------------------------------------------------------------------------------
 
     def _reported(self, report: Report) -> None:
-        if self._doubts.reported(report, self._now_ms):
+        if self._suspects.reported(report, self._now_ms):
             return
         self.lanes.ended(self._working.piece(report), report, self._now_ms)
         for closing, ended in self._working.reported(report, self._now_ms):
@@ -819,20 +823,20 @@ class Coordinator:
         # The notice must be stored in any case, and Kafka's topic for it may not take a large one.
         bytes_max = SMALL_BODY_BYTES if self._partitions.queues else BODY_BYTES_MAX
         told = notices(kind, piece, reason, self.lanes.handlers, self._wall_ms, bytes_max)
-        self._effects.append(self._asides.put(kind, put, reason, self._wall_ms, told))
+        self._effects.append(self._parking.put(kind, put, reason, self._wall_ms, told))
 
     def _aside_stored(self, ticket: int) -> None:
-        stored = self._asides.stored(ticket)
+        stored = self._parking.stored(ticket)
         if isinstance(stored, Closing):
             self._closings.append(stored)
         # After a suspect was parked, the ruling "held" is proposed, and the position passes the suspect later.
-        elif not self._doubts.parked(stored):
+        elif not self._suspects.parked(stored):
             self._settled(stored)
 
     def _park_held(self) -> None:
-        for piece, reason in self._doubts.to_park.take():
+        for piece, reason in self._suspects.to_park.take():
             self._put_aside("suspect", piece, reason)
-        for piece in self._doubts.held.take():
+        for piece in self._suspects.held.take():
             self._doubt_our_replica(piece)
 
     def _settle_answered(self, closings: list[Closing], spans: list[Span]) -> None:
@@ -840,7 +844,7 @@ class Coordinator:
         ended: list[Attempt] = []
         for closing in closings:
             parts = reader.take(closing.piece)
-            self._hands.leave(closing.piece)
+            self._claimed_ids.leave(closing.piece)
             if closing.number:
                 self._effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
             else:  # no worker has run it, so ``_ended`` did not count it
@@ -889,7 +893,7 @@ class Coordinator:
         """Whether no task of this node is running, being settled or being stored."""
         writing = self._delays is not None and self._delays.is_writing
         writing = writing or self._forwarding.tasks > 0
-        return not (self._working or self._tickets or self._closings or self._asides or writing)
+        return not (self._working or self._tickets or self._closings or self._parking or writing)
 
     @property
     def has_dependents(self) -> bool:
@@ -898,7 +902,7 @@ class Coordinator:
 
     @property
     def running_tasks(self) -> int:
-        return len(self._hands)
+        return len(self._claimed_ids)
 
     @property
     def unserved_queues(self) -> frozenset[str]:
@@ -917,12 +921,12 @@ class Coordinator:
         """Yields all slices that this node has in memory."""
         yield from (piece for piece, _ in self._partitions.waiting())
         yield from self.lanes.waiting()
-        yield from self._doubts.pieces()
+        yield from self._suspects.pieces()
         yield from self._delays.on_their_way() if self._delays is not None else ()
         yield from self._closings.pieces()
         for ticket in self._tickets.values():
             yield from ticket.pieces()
-        yield from self._asides.pieces()
+        yield from self._parking.pieces()
         yield from self._forwarding.pieces()
         yield from self._dependents.pieces()
         yield from self._copies.pieces()
@@ -937,7 +941,7 @@ class Coordinator:
             *self._dependents.pieces(),
             *self._copies.pieces(),
         )
-        doubted = self._doubts.pieces()
+        doubted = self._suspects.pieces()
         if self._delays is None:
             return self._partitions.views(ready, (), doubted, {}, {})
         kept, in_hand = self._delays.on_their_way(), self._delays.in_hand()

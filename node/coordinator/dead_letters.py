@@ -134,7 +134,7 @@ def _notice_body(letter: Mapping[str, object], bytes_max: int) -> bytes:
     return body
 
 
-class Asides:
+class Parking:
     """The tasks that the log's store is writing and has not confirmed yet."""
 
     def __init__(self, numbers: Iterator[int]) -> None:
@@ -151,7 +151,7 @@ class Asides:
         reason: str,
         wall_ms: int,
         notices: tuple[TaskBatch, ...] = (),
-    ) -> m.StoreAside:
+    ) -> m.Park:
         """Parks the tasks of ``put``: a claim to settle once they are stored, or tasks that nobody has claimed."""
         piece = put.piece if isinstance(put, Closing) else put
         piece.enter(State.PARKING)
@@ -161,7 +161,7 @@ class Asides:
             ParkedTask(kind, task_id, _message(piece, at), reason, wall_ms)
             for at, task_id in enumerate(piece.ids)
         )
-        return m.StoreAside(ticket, tuple(tasks), piece.batch.handler, isinstance(put, Closing), notices)
+        return m.Park(ticket, tuple(tasks), piece.batch.handler, isinstance(put, Closing), notices)
 
     def pieces(self) -> list[TaskSlice]:
         return [put.piece if isinstance(put, Closing) else put for put in self._storing.values()]

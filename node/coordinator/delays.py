@@ -42,7 +42,7 @@ from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dependents import Before, Dependents
-from oncekeeper.node.coordinator.due_queue import Dues, EnqueueDue, FetchDue, part_of
+from oncekeeper.node.coordinator.due_queue import DueQueue, EnqueueDue, FetchDue, part_of
 from oncekeeper.node.coordinator.left_tasks import LeftRows
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import ResumedTasks, is_look
@@ -104,10 +104,10 @@ class Found:
 
 
 @define(eq=False, slots=False)
-class Deferring:
+class Delays:
     _partitions: Partitions
     _numbers: Iterator[int]
-    _dues: Dues
+    _due_queue: DueQueue
     _dependents: Dependents
     _ledger: m.LedgerReads
 
@@ -138,7 +138,7 @@ class Deferring:
         The next owner reads from the log what was not handed on, and loads the rest from the store.
         """
         epochs = self._partitions.epochs()
-        self._dues.assign(epochs)
+        self._due_queue.assign(epochs)
         self._resumed.assign(epochs)
         self.left.assign(epochs)
         self._wanted.clear()
@@ -153,14 +153,14 @@ class Deferring:
     def pause(self, queues: frozenset[str]) -> None:
         """Exactly these queues are paused now. The tasks of queues that were resumed are fetched from the store."""
         self._paused = queues
-        self._dues.assign(self._partitions.epochs())
+        self._due_queue.assign(self._partitions.epochs())
         self.left.assign(self._partitions.epochs())
         self._wanted.clear()
         self._resumed.pause(queues, self._partitions.epochs())
 
     def changed(self, partitions: Iterable[int]) -> None:
         for number in partitions:
-            self._dues.reload(number)
+            self._due_queue.reload(number)
 
     # --- to the store -----------------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class Deferring:
         if not self._wanted:
             for row in self.left.take(wanted):
                 self._wanted.add(row)
-                self._dues.again(row, row.offset, row.count)
+                self._due_queue.again(row, row.offset, row.count)
 
     def until_executed(self, piece: TaskSlice, before: Before, may_have_run: bool) -> None:
         """Lets the piece wait in the store until a task before it has ended."""
@@ -219,7 +219,7 @@ class Deferring:
             self.tasks += piece.count
         elif piece.row.due_ms == due_ms:
             # The queue was resumed and is paused again, for example: the row in the store is still right.
-            self._dues.left(piece.row, piece.offset, piece.count)
+            self._due_queue.left(piece.row, piece.offset, piece.count)
             self._note_dependents([(piece, due_ms)])
         else:
             self._to_move.append((piece, due_ms))
@@ -227,7 +227,7 @@ class Deferring:
     def _written(self, written: list[_Kept]) -> None:
         """Tasks that wait for a queue which is not paused are due. A look may have been before the write."""
         self._note_dependents(written)
-        self._dues.resumed(
+        self._due_queue.resumed(
             Delayed(due_ms, piece.partition, piece.offset, piece.count)
             for piece, due_ms in written
             if has_no_time(due_ms)
@@ -253,7 +253,7 @@ class Deferring:
             if not self._partitions.is_ours(piece):
                 self.tasks -= piece.count
                 continue
-            self._dues.stored(
+            self._due_queue.stored(
                 (Delayed(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
             )
             self._unconfirmed[piece] = None
@@ -279,13 +279,13 @@ class Deferring:
 
     def ended(self, piece: TaskSlice) -> None:
         """Deletes the rows at the places of tasks that have ended."""
-        self._dues.forget(LogPosition(piece.partition, piece.offset, piece.count))
+        self._due_queue.forget(LogPosition(piece.partition, piece.offset, piece.count))
 
     def moved(self, ticket: int) -> None:
         written = self._moving.pop(ticket)
         for piece, due_ms in written:
             if piece.row is not None and self._partitions.is_ours(piece):
-                self._dues.moved(piece.row, piece.offset, piece.count, due_ms)
+                self._due_queue.moved(piece.row, piece.offset, piece.count, due_ms)
         self._written(written)
 
     def _writes(self) -> Iterator[m.Effect]:
@@ -323,19 +323,19 @@ class Deferring:
             self._resumed.look_through(self._partitions.epochs())
         given_up = 0
         while self._to_reload and given_up < RELOAD_ROWS:
-            given_up += self._dues.reload(self._to_reload.pop())
+            given_up += self._due_queue.reload(self._to_reload.pop())
         if self._to_look and not self._looking:
             yield self._look_up()
-        self._dues.resumed(self._dependents.due.take())
+        self._due_queue.resumed(self._dependents.due.take())
         # One fetch at a time, so that the event loop can do other work between two of them.
-        for effect in self._dues.look(wall_ms, 0 if self._fetching else room):
+        for effect in self._due_queue.look(wall_ms, 0 if self._fetching else room):
             if isinstance(effect, FetchDue):
                 self._fetching += sum(row.count for row in effect.rows)
             if isinstance(effect, EnqueueDue):
                 yield from self._by_queue(effect)
             else:
                 yield effect
-        if not self._dues.has_due:
+        if not self._due_queue.has_due:
             yield from self._resumed.loads()
 
     def _by_queue(self, effect: EnqueueDue) -> Iterator[EnqueueDue]:
@@ -350,21 +350,21 @@ class Deferring:
 
     def loaded(self, event: m.DueLoaded) -> None:
         if is_look(event.load):
-            self._dues.resumed(self._dependents.unknown(self._resumed.loaded(event.load, event.rows)))
+            self._due_queue.resumed(self._dependents.unknown(self._resumed.loaded(event.load, event.rows)))
         else:
-            self._dues.loaded(event.load, event.rows)
+            self._due_queue.loaded(event.load, event.rows)
 
     def fetched(self, event: m.DueFetched) -> list[Found]:
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
-        self._dues.put_off(event.rest)
+        self._due_queue.put_off(event.rest)
         if self._wanted:
             self._wanted.difference_update(event.fetch.rows)
-        return [Found(*each) for each in self._dues.fetched(event.fetch, event.found)]
+        return [Found(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
 
     def enqueued(self, event: m.DueEnqueued) -> list[Found]:
         """Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
         self._partitions.more(event.partitions)
-        return [Found(*each) for each in self._dues.fetched(FetchDue(event.enqueue.rows), event.left)]
+        return [Found(*each) for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.left)]
 
     def again(self, piece: TaskSlice) -> None:
         """Asks the store again about a piece that has waited in memory:
@@ -372,7 +372,7 @@ class Deferring:
         if piece.row is None:
             self.look_up(piece)
         elif self._partitions.is_ours(piece):
-            self._dues.again(piece.row, piece.offset, piece.count)
+            self._due_queue.again(piece.row, piece.offset, piece.count)
 
     # --- what waited in memory ----------------------------------------------------------------------------------
 
@@ -419,15 +419,15 @@ class Deferring:
     def settled(self, piece: TaskSlice) -> None:
         piece.enter(State.PASSED)
         if piece.row is not None and self._partitions.is_ours(piece):
-            self._dues.settled(piece.row, piece.offset, piece.count)
+            self._due_queue.settled(piece.row, piece.offset, piece.count)
 
     def drops(self) -> list[LogPosition]:
-        return self._dues.drops()
+        return self._due_queue.drops()
 
     def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:
         if not self._is_open:
             return None
-        at_ms = self._dues.next_look_ms(wall_ms)
+        at_ms = self._due_queue.next_look_ms(wall_ms)
         return None if at_ms is None else now_ms + max(0, at_ms - wall_ms)
 
     # --- what people see --------------------------------------------------------------------------------------
@@ -443,7 +443,7 @@ class Deferring:
         return [piece for some in kept for piece, _ in some] + [piece for some in looked for piece in some]
 
     def in_hand(self) -> dict[int, int]:
-        return self._dues.in_hand_by_partition()
+        return self._due_queue.in_hand_by_partition()
 
 
 def answer_of_store(

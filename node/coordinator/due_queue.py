@@ -30,7 +30,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, gathered, has_no_time
-from oncekeeper.node.coordinator.timing_wheel import Wheel
+from oncekeeper.node.coordinator.timing_wheel import TimingWheel
 
 T = TypeVar("T")
 
@@ -131,10 +131,10 @@ def part_of(row: Delayed, offset: int, count: int) -> Delayed:
     return Delayed(row.due_ms, row.partition, offset, count, row.then)
 
 
-class Dues:
+class DueQueue:
     def __init__(self, settings: DueSettings, wall_ms: int) -> None:
         self._settings = settings
-        self._wheel: Wheel[Delayed] = Wheel(wall_ms)
+        self._wheel: TimingWheel[Delayed] = TimingWheel(wall_ms)
         self._known: dict[int, _Known] = {}
         # The key says whether the rows are to be enqueued.
         self._due: dict[bool, deque[Delayed]] = {False: deque(), True: deque()}

@@ -1,6 +1,6 @@
 """What this node has begun and not finished: claimed ids, proposals without an answer, work at its workers (pure).
 
-- ``Hands``: the ids that this node has claimed or is claiming, until their settlement is answered.
+- ``ClaimedIds``: the ids that this node has claimed or is claiming, until their settlement is answered.
 - ``Ticket``: a proposal to the ledger that is not answered yet.
 - ``Working``: what was handed to workers and not reported on yet.
 """
@@ -23,7 +23,7 @@ STUCK_MS: Final = 250
 """How long a task of a short handler may run before it counts as one that does not end."""
 
 
-class Hands:
+class ClaimedIds:
     """The ids that this node has claimed or is claiming. Each is in here at most once.
 
     The ledger answers a repeated claim of one session with the same fence. So if the log has a task twice, both

@@ -146,7 +146,7 @@ class Reported(msgspec.Struct, frozen=True):
 
 
 class AsideStored(msgspec.Struct, frozen=True):
-    """The answer to StoreAside."""
+    """The answer to Park."""
 
     ticket: int
 
@@ -252,7 +252,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     """None: it is unknown, or the tasks ran before, or this only checks them."""
 
 
-class StoreAside(msgspec.Struct, frozen=True):
+class Park(msgspec.Struct, frozen=True):
     ticket: int
     tasks: tuple[ParkedTask, ...]
     handler: str
@@ -329,7 +329,7 @@ class Release(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    Read | Propose | Dispatch | StoreAside | Confirm | Remember | CheckUnsure | Release
+    Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward
 )  # fmt: skip
 

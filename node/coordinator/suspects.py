@@ -82,14 +82,14 @@ CHECK_AGAIN_MS, CHECK_AGAIN_MS_MAX = 500, 30_000  # the delay doubles
 
 
 @define(eq=False, slots=False)
-class Doubts:
+class Suspects:
     _ledger: LedgerReads
     _settings: CoordinatorSettings
     _numbers: Iterator[int]
     _other_apps: OtherApps
 
     handlers: Mapping[str, HandlerInfo] = field(factory=dict, init=False)
-    _doubts: list[_Doubt] = field(factory=list, init=False)
+    _suspects: list[_Doubt] = field(factory=list, init=False)
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
     _rulings: list[_Ruling] = field(factory=list, init=False)
     returned: Left[TaskSlice] = field(factory=Left, init=False)
@@ -103,17 +103,17 @@ class Doubts:
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
         piece.enter(State.IN_DOUBT)
-        self._doubts.append(_Doubt(piece, fence, 1, now_ms, now_ms))
+        self._suspects.append(_Doubt(piece, fence, 1, now_ms, now_ms))
 
     def drop(self, partitions: frozenset[int]) -> None:
         """These partitions are another node's now, and so are their suspects."""
-        self._doubts = [doubt for doubt in self._doubts if doubt.piece.partition not in partitions]
+        self._suspects = [doubt for doubt in self._suspects if doubt.piece.partition not in partitions]
 
     def pieces(self) -> list[TaskSlice]:
-        return [doubt.piece for doubt in self._doubts] + [ruling.piece for ruling in self._rulings]
+        return [doubt.piece for doubt in self._suspects] + [ruling.piece for ruling in self._rulings]
 
     def next_look_ms(self) -> int | None:
-        return min((d.look_ms for d in self._doubts if d.step is _Step.WAITING), default=None)
+        return min((d.look_ms for d in self._suspects if d.step is _Step.WAITING), default=None)
 
     # --- looking at the evidence ------------------------------------------------------------------------------
 
@@ -122,16 +122,16 @@ class Doubts:
 
         Without a session it decides nothing.
         """
-        if not self._doubts or not session:
+        if not self._suspects or not session:
             return []
         effects: list[m.Effect] = []
         kept: list[_Doubt] = []
-        for doubt in self._doubts:
+        for doubt in self._suspects:
             if doubt.step is not _Step.WAITING or doubt.look_ms > now_ms:
                 kept.append(doubt)
                 continue
             kept.extend(self._look_at(doubt, now_ms, effects))
-        self._doubts = kept
+        self._suspects = kept
         return effects
 
     def _look_at(self, doubt: _Doubt, now_ms: int, effects: list[m.Effect]) -> list[_Doubt]:
@@ -242,7 +242,7 @@ class Doubts:
             self._checking[report.number] = (doubt, at_end)
         else:
             del self._checking[report.number]
-            self._doubts = [other for other in self._doubts if other is not doubt]
+            self._suspects = [other for other in self._suspects if other is not doubt]
         for part in report.parts:
             piece_doubt = self._split(doubt, doubt.piece.part(part.at, part.count))
             self._checked(piece_doubt, part, now_ms)
@@ -256,16 +256,16 @@ class Doubts:
                 self._rule(doubt, Verdict.NOT_EXECUTED, "check", "the handler's check found no effect")
             case Ended.NOT_STARTED:
                 doubt.look_ms = now_ms + LOOK_MS
-                self._doubts.append(doubt)
+                self._suspects.append(doubt)
             case _ if part.culprit is Culprit.ANY_TASK and not doubt.is_apart:
                 # The check was lost with a shared process. It may be the cause, or may not have had its chance.
                 doubt.is_apart, doubt.look_ms = True, now_ms
-                self._doubts.append(doubt)
+                self._suspects.append(doubt)
             case _:
                 self._unsure_check(doubt, part.error or "it answered None", now_ms)
 
     def _unsure_check(self, doubt: _Doubt, reason: str, now_ms: int) -> None:
-        self._doubts.append(doubt)
+        self._suspects.append(doubt)
         if not doubt.tries:
             doubt.unsure_since_ms = now_ms
             self.unsure.append(m.CheckUnsure(doubt.piece.ids, doubt.piece.batch.handler, reason))
@@ -278,13 +278,13 @@ class Doubts:
 
     def parked(self, piece: TaskSlice) -> bool:
         """The log's store has parked the piece: proposes to hold it. Returns False if it is no suspect of ours."""
-        for doubt in self._doubts:
+        for doubt in self._suspects:
             if doubt.piece is piece and doubt.step is _Step.PARKING:
                 piece.enter(State.IN_DOUBT)
                 # After the colon is the text of an error. The parked task has it, too.
                 told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
                 self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
-                self._doubts = [other for other in self._doubts if other is not doubt]
+                self._suspects = [other for other in self._suspects if other is not doubt]
                 return True
         return False
 

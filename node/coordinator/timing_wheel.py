@@ -30,7 +30,7 @@ _LEVELS = 8
 DUE_MS_MAX = (1 << _BITS * _LEVELS) - 1
 
 
-class Wheel(Generic[T]):
+class TimingWheel(Generic[T]):
     """Items by due time. An item is in the wheel once: inserting it again moves it."""
 
     __slots__ = ("_at", "_behind", "_due", "_occupied", "_slots", "_turns")

@@ -13,7 +13,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
 from oncekeeper.log.port import Fetched, Item, bytes_of
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.effects.retry import DISK_RETRY_MS
+from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.ports import GuardPart, LogPart, ReadSpan, RecordsPart
 
 _log = logging.getLogger("oncekeeper.node")
@@ -25,7 +25,7 @@ SMALL_READ_TASKS = 64
 
 
 @define(eq=False, slots=False)
-class Reading:
+class LogReader:
     """Most logs are read on the event loop, which also serves Raft: so each read is short.
 
     ``wants``: whether the partition is still owned as it was when the read was asked for."""

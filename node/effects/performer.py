@@ -17,21 +17,20 @@ from typing import Any, assert_never
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
-from oncekeeper.log.port import MovableLog, ParkedTask
-from oncekeeper.log.port import TaskLog as Log
+from oncekeeper.log.port import MovableLog, ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.slices import TaskSlice, share_out
-from oncekeeper.node.effects.delay_store import DelayKeeping
-from oncekeeper.node.effects.log_reader import Reading
+from oncekeeper.node.effects.delay_effects import DelayEffects
+from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.proposer import Proposer
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Clock, GuardPart, RecordsPart
 from oncekeeper.node.telemetry.metrics import NodeCounts
-from oncekeeper.node.telemetry.task_log import TaskLog
+from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
     Answer,
@@ -50,7 +49,7 @@ _NOT_NOW = Rejected("the task log has not confirmed that it belongs to this ledg
 
 
 @define(eq=False, slots=False)
-class Performing:
+class Performer:
     """``wake`` tells all nodes that these partitions have new tasks.
 
     ``may_start`` returns whether the log knows that these tasks may start (node/session/reach.py).
@@ -67,14 +66,14 @@ class Performing:
     _proposer: Proposer
     _pools: WorkerPools
     _records: RecordsPart
-    _log: PatientLog
+    _log: RetryingLog
     _guard: GuardPart
     _may_start: Callable[[Iterable[TaskSlice]], Awaitable[bool]]
-    _reading: Reading
-    _delays: DelayKeeping
+    _reading: LogReader
+    _delays: DelayEffects
     _crash: CrashPoint
     _counts: NodeCounts
-    _task_log: TaskLog
+    _outcome_logger: OutcomeLogger
     _outputs: TaskOutputs
     _wake: Callable[[set[int]], None]
     _barrier: Callable[[], Awaitable[bool]]
@@ -132,16 +131,16 @@ class Performing:
             case m.Remember(attempts):
                 self._records.add_attempts(attempts)
                 self._counts.ended(attempts)
-                self._task_log.ended(attempts)
+                self._outcome_logger.ended(attempts)
                 self._outputs.ended(attempts)
             case m.CheckUnsure(ids, handler, reason):
-                self._task_log.unsure(ids, handler, reason)
+                self._outcome_logger.unsure(ids, handler, reason)
             case m.Read():
                 # Read in a later turn of the event loop, so that Raft is served between two reads.
                 asyncio.get_running_loop().call_soon(self._reading.perform, effect)
-            case m.StoreAside(ticket, tasks, handler, has_attempt, notices):
+            case m.Park(ticket, tasks, handler, has_attempt, notices):
                 if not has_attempt:
-                    self._task_log.park(tasks, handler)
+                    self._outcome_logger.park(tasks, handler)
                     self._counts.parked(tasks, handler)
                 self._spawn(self._store_aside(ticket, tasks, notices))
             case m.Confirm(ticket):
@@ -261,7 +260,7 @@ def _granted(effect: m.Propose, answers: tuple[Answer, ...]) -> Iterator[TaskSli
             )
 
 
-def _append_to(log: Log, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
+def _append_to(log: TaskLog, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
     if not isinstance(log, MovableLog):
         raise TypeError(f"{type(log).__name__} moves no tasks")  # the node does not start with such a log
     log.append_to(tasks)

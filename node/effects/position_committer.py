@@ -9,13 +9,13 @@ from attrs import define
 from oncekeeper.log.delay_port import store_of
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 
 COMMIT_MS = 200
 
 
 @define(eq=False, slots=False)
-class Committing:
+class PositionCommitter:
     """Tells the log a few times a second which positions have moved, and which delayed tasks have ended.
 
     A write for each task would cost too much. A late write does no harm: after a crash, the node reads some tasks
@@ -23,7 +23,7 @@ class Committing:
     """
 
     _coordinator: Coordinator
-    _log: PatientLog
+    _log: RetryingLog
     _crash: CrashPoint
 
     async def run(self) -> None:

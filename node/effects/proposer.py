@@ -16,7 +16,7 @@ from collections import deque
 from typing import assert_never
 
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
-from oncekeeper.node.chaos_hooks import NoWitness, Witness
+from oncekeeper.node.chaos_hooks import NoRecorder, Recorder
 from oncekeeper.node.pools.events import Histogram
 from oncekeeper.node.telemetry.stall import WAY_OUT
 from oncekeeper.raft.ledger.codec import encode_proposal
@@ -75,12 +75,12 @@ class Window:
 
 class Proposer:
     def __init__(
-        self, replica: Replica, name: int, witness: Witness | None = None, took: Histogram | None = None
+        self, replica: Replica, name: int, recorder: Recorder | None = None, took: Histogram | None = None
     ) -> None:
         """``name``: 64 random bits, new at each start. Under an old name, the ledger would take new proposals for
-        repeated ones. ``witness`` records every proposal and its answers. ``took`` counts how long they took."""
+        repeated ones. ``recorder`` records every proposal and its answers. ``took`` counts how long they took."""
         self._replica = replica
-        self._witness = witness or NoWitness()
+        self._recorder = recorder or NoRecorder()
         self._took = took or Histogram()
         self._name = name
         self._window = Window()
@@ -108,10 +108,10 @@ class Proposer:
         forgotten its answer, they are proposed again under a new token. ``kind`` is the kind of the Raft
         entry (raft/messages.py).
         """
-        op, began = self._witness.called(commands), asyncio.get_running_loop().time()
+        op, began = self._recorder.called(commands), asyncio.get_running_loop().time()
         effects = await self._propose(commands, timeout_ms, kind)
         self._took.add(asyncio.get_running_loop().time() - began)
-        self._witness.answered(op, effects)
+        self._recorder.answered(op, effects)
         return effects
 
     async def _propose(self, commands: tuple[Command, ...], timeout_ms: int | None, kind: int) -> Effects:

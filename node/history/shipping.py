@@ -12,7 +12,7 @@ import msgspec
 
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.shipper import LAST_ROWS_S, ShipperConfig, State
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 
 RESTART_S = 1.0
 
@@ -20,7 +20,7 @@ _log = logging.getLogger("oncekeeper.records")
 
 
 class Shipping:
-    def __init__(self, config: ShipperConfig, records: Records) -> None:
+    def __init__(self, config: ShipperConfig, records: HistoryStore) -> None:
         self._config = config
         self._records = records
         self._process: Process | None = None

@@ -57,7 +57,7 @@ class RecordsLimits(msgspec.Struct, frozen=True):
     rows_flush: int = 2_000  # unwritten rows that are written without waiting for FLUSH_MS
 
 
-class Records:
+class HistoryStore:
     """The history of this node. Call ``add_*`` from the event loop only, and all other methods from any thread."""
 
     def __init__(

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeFacade, fresh
+from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import ROLE, WHO, ActBody, EpochMs, when
 from oncekeeper.node.http.schedules import DeleteQuery
 from oncekeeper.node.operations.access import give_access, take_access
@@ -32,7 +32,7 @@ class AccessAnswer(msgspec.Struct):
     stale: bool
 
 
-async def get_access(node: NodeFacade) -> AccessAnswer:
+async def get_access(node: NodeApi) -> AccessAnswer:
     """People and programs
 
     Those that may use the cluster with a key of their own.
@@ -65,7 +65,7 @@ class KeyAnswer(msgspec.Struct):
     key: Annotated[str, Meta(description="its token for the API, which no node stores")]
 
 
-async def put_access(node: NodeFacade, name: str, body: AccessBody) -> KeyAnswer:
+async def put_access(node: NodeApi, name: str, body: AccessBody) -> KeyAnswer:
     """Let a person or program use the cluster
 
     Or change its role. Either way, it gets a new key, and a former one is not valid any more.
@@ -79,7 +79,7 @@ class Removed(msgspec.Struct):
     name: str
 
 
-async def delete_access(node: NodeFacade, name: str, query: DeleteQuery) -> Removed:
+async def delete_access(node: NodeApi, name: str, query: DeleteQuery) -> Removed:
     """Take access away
 
     Its key is refused from now on.
@@ -94,7 +94,7 @@ class WhoAnswer(msgspec.Struct):
     revision: int
 
 
-async def get_me(node: NodeFacade, request: web.Request) -> WhoAnswer:
+async def get_me(node: NodeApi, request: web.Request) -> WhoAnswer:
     """Whose token this is"""
     name = request[WHO]
     return WhoAnswer(name, request[ROLE], node.ledger.access[name].revision if name else 0)

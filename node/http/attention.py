@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import asdict
 
-from oncekeeper.node.api import NodeFacade
+from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.errors import ErrorsQuery, get_errors
 from oncekeeper.node.http.queues import get_queues
 from oncekeeper.node.http.requests import LocalQuery
@@ -18,7 +18,7 @@ from oncekeeper.node.operations.needs import (
     Need,
     Queues,
     Status,
-    Suspects,
+    SuspectList,
     needs,
 )
 
@@ -31,7 +31,7 @@ class AttentionAnswer(msgspec.Struct):
     needs: list[NeedRow]
 
 
-async def get_attention(node: NodeFacade) -> AttentionAnswer:
+async def get_attention(node: NodeApi) -> AttentionAnswer:
     """What needs a person
 
     The most harmful first; nothing if all is well. `command` helps, or shows more. `since` is a time, or
@@ -39,9 +39,11 @@ async def get_attention(node: NodeFacade) -> AttentionAnswer:
     """
     status = msgspec.convert(await get_status(node, LocalQuery()), Status, from_attributes=True)
     queues = msgspec.convert(await get_queues(node, LocalQuery()), Queues, from_attributes=True).queues
-    suspects, causes = Suspects(), Causes()
+    suspects, causes = SuspectList(), Causes()
     if status.held:
-        suspects = msgspec.convert(await get_suspects(node, SuspectsQuery()), Suspects, from_attributes=True)
+        suspects = msgspec.convert(
+            await get_suspects(node, SuspectsQuery()), SuspectList, from_attributes=True
+        )
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))
         causes = msgspec.convert(found, Causes, from_attributes=True)

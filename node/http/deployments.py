@@ -16,7 +16,7 @@ from oncekeeper.node.api import (
     CodeCheck,
     DeployedCode,
     Deploys,
-    NodeFacade,
+    NodeApi,
     PeerUnreachable,
     ask_all,
     tell_all,
@@ -35,7 +35,7 @@ class DeploymentsAnswer(msgspec.Struct):
     unreachable: dict[str, str]
 
 
-async def get_deployments(node: NodeFacade, query: LocalQuery) -> DeploymentsAnswer:
+async def get_deployments(node: NodeApi, query: LocalQuery) -> DeploymentsAnswer:
     """Which deployed code runs where"""
     found, silent = [_deploys(node).state()], dict[str, str]()
     if not query.local:
@@ -52,7 +52,7 @@ class WheelAnswer(msgspec.Struct):
     content: bytes
 
 
-async def get_wheel(node: NodeFacade, query: WheelQuery) -> WheelAnswer:
+async def get_wheel(node: NodeApi, query: WheelQuery) -> WheelAnswer:
     """A wheel, for other nodes"""
     content = await asyncio.to_thread(_deploys(node).wheel, query.sha256)
     if content is None:
@@ -79,7 +79,7 @@ class CheckAnswer(msgspec.Struct):
     unreachable: dict[str, str]
 
 
-async def post_check(node: NodeFacade, query: LocalQuery, body: TrialBody) -> CheckAnswer:
+async def post_check(node: NodeApi, query: LocalQuery, body: TrialBody) -> CheckAnswer:
     """Try code on all nodes
 
     Each node imports it in a process of its own. Nothing that runs is changed.
@@ -100,7 +100,7 @@ async def post_check(node: NodeFacade, query: LocalQuery, body: TrialBody) -> Ch
     return found
 
 
-async def post_deployment(node: NodeFacade, query: LocalQuery, body: SignedBody) -> DeployedCode:
+async def post_deployment(node: NodeApi, query: LocalQuery, body: SignedBody) -> DeployedCode:
     """Let all nodes run code that was checked
 
     New workers start with it, and the old ones finish their tasks. A node that is down gets it when it returns.
@@ -112,7 +112,7 @@ async def post_deployment(node: NodeFacade, query: LocalQuery, body: SignedBody)
     return deploys.state()
 
 
-def _deploys(node: NodeFacade) -> Deploys:
+def _deploys(node: NodeApi) -> Deploys:
     if node.deploys is None:
         raise ApiError(
             409,

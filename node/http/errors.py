@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeFacade, ask_all
+from oncekeeper.node.api import NodeApi, ask_all
 from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, TaskFilter
 from oncekeeper.node.http.requests import LocalQuery, when
 from oncekeeper.node.operations.lookup import is_dead_since
@@ -62,7 +62,7 @@ class ErrorsAnswer(msgspec.Struct):
     unreachable: list[str]
 
 
-async def get_errors(node: NodeFacade, query: ErrorsQuery) -> ErrorsAnswer | LocalCauses:
+async def get_errors(node: NodeApi, query: ErrorsQuery) -> ErrorsAnswer | LocalCauses:
     """Failures by cause
 
     Those with tasks that gave up and were not retried come first, then the latest. `GET /v1/tasks?cause=…`
@@ -81,7 +81,7 @@ async def get_errors(node: NodeFacade, query: ErrorsQuery) -> ErrorsAnswer | Loc
     return ErrorsAnswer(rows[: query.limit], sorted(silent))
 
 
-async def _local(node: NodeFacade, since_ms: int) -> LocalCauses:
+async def _local(node: NodeApi, since_ms: int) -> LocalCauses:
     hours = await asyncio.to_thread(node.records.cause_hours, since_ms)
     gave_up: Counter[str] = Counter()
     for hour in hours:
@@ -99,7 +99,7 @@ async def _local(node: NodeFacade, since_ms: int) -> LocalCauses:
     return LocalCauses(tuple(hours), dead)
 
 
-def _gave_up(node: NodeFacade, cause: str, limit: int) -> Sequence[Attempt]:
+def _gave_up(node: NodeApi, cause: str, limit: int) -> Sequence[Attempt]:
     """Returns the last attempts of the newest tasks that gave up because of this. Blocks on the disk."""
     return node.records.search(TaskFilter(GAVE_UP, cause=cause), limit).attempts
 

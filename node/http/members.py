@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.node.api import NodeFacade, fresh
+from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.cluster.addresses import Address
 from oncekeeper.node.http.requests import Text
 from oncekeeper.node.operations.change_members import add_member, change_vote, remove_member
@@ -45,7 +45,7 @@ def _shown(members: Members) -> MembersAnswer:
     return MembersAnswer(rows, list(members.removed))
 
 
-async def get_members(node: NodeFacade) -> MembersAnswer:
+async def get_members(node: NodeApi) -> MembersAnswer:
     """The nodes of the cluster, whether they run or not"""
     await fresh(node)
     return _shown(node.members[1])
@@ -56,7 +56,7 @@ class ListAnswer(msgspec.Struct):
     members: Any
 
 
-async def get_list(node: NodeFacade) -> ListAnswer:
+async def get_list(node: NodeApi) -> ListAnswer:
     """The newest list of members of which this node has heard, for other nodes"""
     return ListAnswer(*node.heard_members)
 
@@ -72,7 +72,7 @@ class NewMember(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """false: it observes."""
 
 
-async def post_member(node: NodeFacade, body: NewMember) -> MembersAnswer:
+async def post_member(node: NodeApi, body: NewMember) -> MembersAnswer:
     """Add a node
 
     It gets a vote when it has copied the ledger, unless it shall observe.
@@ -94,7 +94,7 @@ class ChangedVote(msgspec.Struct, forbid_unknown_fields=True):
     votes: bool
 
 
-async def post_vote(node: NodeFacade, body: ChangedVote) -> MembersAnswer:
+async def post_vote(node: NodeApi, body: ChangedVote) -> MembersAnswer:
     """Give a node a vote, or take it
 
     The node goes on with its work. It gets a vote when it has copied the ledger.
@@ -106,7 +106,7 @@ class LeavingMember(msgspec.Struct, forbid_unknown_fields=True):
     node: Text
 
 
-async def post_remove(node: NodeFacade, body: LeavingMember) -> MembersAnswer:
+async def post_remove(node: NodeApi, body: LeavingMember) -> MembersAnswer:
     """Remove a node for good
 
     If it runs, it ends its tasks first.

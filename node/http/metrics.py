@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from oncekeeper.node.api import NodeFacade
+from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.requests import Query, Text
 from oncekeeper.node.operations.metrics import gather
 from oncekeeper.node.telemetry.metrics import as_json, prometheus_text
 
 
-async def get_metrics(node: NodeFacade) -> str:
+async def get_metrics(node: NodeApi) -> str:
     """Metrics for Prometheus
 
     Of this node alone; docs/reference/metrics.md says what each counts.
@@ -21,7 +21,7 @@ async def get_metrics(node: NodeFacade) -> str:
     return prometheus_text(await gather(node))
 
 
-async def get_snapshot(node: NodeFacade) -> dict[str, Any]:
+async def get_snapshot(node: NodeApi) -> dict[str, Any]:
     """The same metrics as JSON
 
     A number, or a list with the labels and the `value` of each series. Histograms have `count` and `sum`.
@@ -38,7 +38,7 @@ class TargetRow(msgspec.Struct):
     labels: dict[str, str]
 
 
-async def get_targets(node: NodeFacade, request: web.Request, query: TargetsQuery) -> list[TargetRow]:
+async def get_targets(node: NodeApi, request: web.Request, query: TargetsQuery) -> list[TargetRow]:
     """All nodes, for `http_sd_configs` of Prometheus
 
     `cluster` is the value of the label of this name; without it, the first digits of the cluster's id.

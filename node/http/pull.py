@@ -14,7 +14,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.handlers import RESULT_BYTES_MAX
 from oncekeeper.message.envelope import TTR_MS_MAX
-from oncekeeper.node.api import ApiError, NodeFacade, Unavailable
+from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.http.requests import read_id
 from oncekeeper.node.operations.cancel_and_retry import propose_one, spans_of
 from oncekeeper.node.operations.lookup import messages_of
@@ -59,7 +59,7 @@ class PullAnswer(msgspec.Struct):
     tasks: list[PulledRow]
 
 
-async def post_pull(node: NodeFacade, request: web.Request, body: PullBody) -> PullAnswer:
+async def post_pull(node: NodeApi, request: web.Request, body: PullBody) -> PullAnswer:
     """Fetch tasks to run
 
     Waits for the first one up to `wait_ms`. Each node gives only the tasks that it has claimed, so ask all nodes.
@@ -118,7 +118,7 @@ class AnswersAnswer(msgspec.Struct):
     late: list[LateRow]
 
 
-async def post_answers(node: NodeFacade, body: AnswersBody) -> AnswersAnswer:
+async def post_answers(node: NodeApi, body: AnswersBody) -> AnswersAnswer:
     """Say how tasks ended
 
     `done`: it took effect. `failed`: it had no effect, and is tried again, after `again_ms` if that is not 0.
@@ -147,7 +147,7 @@ async def post_answers(node: NodeFacade, body: AnswersBody) -> AnswersAnswer:
     return AnswersAnswer([LateRow(id_text(each.task), outcomes.get(each.task, "too late")) for each in late])
 
 
-async def _handlers_of(node: NodeFacade, tasks: list[TaskId]) -> dict[TaskId, str]:
+async def _handlers_of(node: NodeApi, tasks: list[TaskId]) -> dict[TaskId, str]:
     """Returns the handler of each task whose message the log has."""
     if not tasks:
         return {}
@@ -186,7 +186,7 @@ class ExtendAnswer(msgspec.Struct):
     extended: bool
 
 
-async def post_extend(node: NodeFacade, body: ExtendBody) -> ExtendAnswer:
+async def post_extend(node: NodeApi, body: ExtendBody) -> ExtendAnswer:
     """Give a fetched task more time
 
     `ttr_ms` counts from now, and never shortens its time. `extended` is false if its time was over already. Then

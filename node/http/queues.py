@@ -12,7 +12,7 @@ from msgspec.structs import asdict, fields
 
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, PeerUnreachable, ask_all, fresh, tell_all
+from oncekeeper.node.api import ApiError, NodeApi, PeerUnreachable, ask_all, fresh, tell_all
 from oncekeeper.node.http.requests import ActBody, LocalQuery, Text
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.oldest import oldest_waiting
@@ -55,7 +55,7 @@ class QueuesAnswer(msgspec.Struct):
     queues: list[QueueRow]
 
 
-async def get_queues(node: NodeFacade, query: LocalQuery) -> QueuesAnswer:
+async def get_queues(node: NodeApi, query: LocalQuery) -> QueuesAnswer:
     """Queues
 
     Those that a handler names, and those that were ever paused. Any other name is a queue, too.
@@ -89,7 +89,7 @@ class PausedAnswer(msgspec.Struct):
     paused: bool
 
 
-async def post_pause(node: NodeFacade, queue: str, body: ActBody) -> PausedAnswer:
+async def post_pause(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
     """Start nothing more of a queue
 
     What runs goes on.
@@ -98,7 +98,7 @@ async def post_pause(node: NodeFacade, queue: str, body: ActBody) -> PausedAnswe
     return PausedAnswer(queue, True)
 
 
-async def post_resume(node: NodeFacade, queue: str, body: ActBody) -> PausedAnswer:
+async def post_resume(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
     """Let a queue go on"""
     await propose_one(node, PutQueue(queue, False, body.name()), "the change")
     return PausedAnswer(queue, False)
@@ -117,7 +117,7 @@ class LimitBody(ActBody, kw_only=True):
     """Set limits of a queue that nobody has named yet."""
 
 
-async def post_limits(node: NodeFacade, queue: str, body: LimitBody) -> LimitAnswer:
+async def post_limits(node: NodeApi, queue: str, body: LimitBody) -> LimitAnswer:
     """Change the limits and the share of a queue
 
     For all nodes, and lastingly.
@@ -159,7 +159,7 @@ class HandlersAnswer(msgspec.Struct):
     handlers: list[HandlerRow]
 
 
-async def get_handlers(node: NodeFacade) -> HandlersAnswer:
+async def get_handlers(node: NodeApi) -> HandlersAnswer:
     """What the application registers"""
     rows = []
     measured = node.flow().handlers
@@ -184,7 +184,7 @@ class SkippedAnswer(msgspec.Struct):
     outcome: str = "goes on"
 
 
-async def post_skip(node: NodeFacade, query: LocalQuery, body: SkipBody) -> SkippedAnswer:
+async def post_skip(node: NodeApi, query: LocalQuery, body: SkipBody) -> SkippedAnswer:
     """Accept that a log deleted tasks unread
 
     Where the log's retention passed a position that was not committed, the partition waits, and its owner's

@@ -20,7 +20,7 @@ from msgspec import Meta, inspect
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.envelope import NAME, UNDECODABLE, explain, parse_time, time_text
-from oncekeeper.node.api import ApiError, NodeFacade
+from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted
 
@@ -109,7 +109,7 @@ class HandlerSignature:
         self.body: type[msgspec.Struct] | None = hints.get("body")
         self._bytes_max = route.bytes_max
 
-    async def read(self, node: NodeFacade, request: web.Request) -> dict[str, Any]:
+    async def read(self, node: NodeApi, request: web.Request) -> dict[str, Any]:
         """Returns the arguments of the handler. Raises ApiError 400, which names the field and the rule."""
         given: dict[str, Any] = {"node": node, "request": request}
         for name in self.path:

@@ -8,7 +8,7 @@ from typing import Any
 
 from oncekeeper.connection.discovery import ROLES
 from oncekeeper.message.envelope import WireMessage
-from oncekeeper.node.api import NodeFacade
+from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http import (
     access,
     attention,
@@ -29,7 +29,7 @@ from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, Route
 
 
-async def get_openapi(node: NodeFacade) -> dict[str, Any]:
+async def get_openapi(node: NodeApi) -> dict[str, Any]:
     """This document"""
     return await asyncio.to_thread(document, ROUTES, node.identity.version)
 

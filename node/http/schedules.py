@@ -11,7 +11,7 @@ from msgspec import Meta
 from oncekeeper import schedules
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidSchedule
-from oncekeeper.node.api import NodeFacade, fresh
+from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import BLOCKS, ActBody, By, Query, read_id, when
 from oncekeeper.node.leader.schedule_firer import next_firing_ms
 from oncekeeper.node.operations import change_schedules
@@ -38,7 +38,7 @@ class ScheduleRow(msgspec.Struct, kw_only=True):
     error: str | None
 
 
-def _row(node: NodeFacade, name: str, known: Schedule) -> ScheduleRow:
+def _row(node: NodeApi, name: str, known: Schedule) -> ScheduleRow:
     timetable = known.timetable
     coming, error = None, None
     try:
@@ -59,7 +59,7 @@ class SchedulesAnswer(msgspec.Struct):
     stale: bool
 
 
-async def get_schedules(node: NodeFacade) -> SchedulesAnswer:
+async def get_schedules(node: NodeApi) -> SchedulesAnswer:
     """Schedules
 
     Those that the application declares (`owner`: code) and those that were put by hand. `next` is by this
@@ -71,7 +71,7 @@ async def get_schedules(node: NodeFacade) -> SchedulesAnswer:
     )
 
 
-async def get_schedule(node: NodeFacade, name: str) -> ScheduleRow:
+async def get_schedule(node: NodeApi, name: str) -> ScheduleRow:
     """One schedule"""
     await fresh(node)
     return _row(node, name, change_schedules.find(node, name))
@@ -81,7 +81,7 @@ class ScheduleBody(change_schedules.WantedSchedule):
     by: By = ""
 
 
-async def put_schedule(node: NodeFacade, name: str, body: ScheduleBody) -> ScheduleRow:
+async def put_schedule(node: NodeApi, name: str, body: ScheduleBody) -> ScheduleRow:
     """Make a schedule, or change it
 
     `schedule` is a cron line of five fields in the time zone `tz`, or an interval such as `every 10s`. It
@@ -99,7 +99,7 @@ class DeletedAnswer(msgspec.Struct):
     deleted: bool = True
 
 
-async def delete_schedule(node: NodeFacade, name: str, query: DeleteQuery) -> DeletedAnswer:
+async def delete_schedule(node: NodeApi, name: str, query: DeleteQuery) -> DeletedAnswer:
     """Delete a schedule
 
     What has fired still runs. 409: the application's code declares it.
@@ -108,12 +108,12 @@ async def delete_schedule(node: NodeFacade, name: str, query: DeleteQuery) -> De
     return DeletedAnswer(name)
 
 
-async def pause_schedule(node: NodeFacade, name: str, body: ActBody) -> ScheduleRow:
+async def pause_schedule(node: NodeApi, name: str, body: ActBody) -> ScheduleRow:
     """Fire no more"""
     return _row(node, name, await change_schedules.pause(node, name, body.name(), paused=True))
 
 
-async def resume_schedule(node: NodeFacade, name: str, body: ActBody) -> ScheduleRow:
+async def resume_schedule(node: NodeApi, name: str, body: ActBody) -> ScheduleRow:
     """Fire again
 
     From now on: what was due during the pause was not missed, it was not wanted.
@@ -130,7 +130,7 @@ class FiredAnswer(msgspec.Struct):
     id: str
 
 
-async def fire_schedule(node: NodeFacade, request: web.Request, name: str, body: FiringBody) -> FiredAnswer:
+async def fire_schedule(node: NodeApi, request: web.Request, name: str, body: FiringBody) -> FiredAnswer:
     """Fire once more, now
 
     Submits the schedule's task, paused or not; its times are not touched. With an `id` of your own (POST

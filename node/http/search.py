@@ -32,7 +32,7 @@ from oncekeeper.log.delay_port import WHEN_RESUMED_MS, has_no_time
 from oncekeeper.log.port import PAGE_BYTES, Fetched, ParkedTask, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, ask_all
+from oncekeeper.node.api import ApiError, NodeApi, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -134,7 +134,7 @@ Found = tuple[list[TaskRow], str | None]
 """The rows of a page, and where the next page begins (None: there is none)."""
 
 
-async def get_tasks(node: NodeFacade, request: web.Request, query: TasksQuery) -> TasksAnswer | Page:
+async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> TasksAnswer | Page:
     """Find tasks
 
     Newest first for executed ones and without a state. A page may be short or empty and have a `next`.
@@ -163,7 +163,7 @@ async def get_tasks(node: NodeFacade, request: web.Request, query: TasksQuery) -
 # --- from the log -------------------------------------------------------------------------------------------
 
 
-async def _of_store_and_log(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_store_and_log(node: NodeApi, wanted: TasksQuery) -> Found:
     """Returns first the tasks in the store of delayed tasks: those with a due time in due order, then those
     of paused queues. After them come the tasks in the log after the committed positions."""
     if wanted.after and not wanted.after.startswith(CURSOR):
@@ -182,7 +182,7 @@ async def _of_store_and_log(node: NodeFacade, wanted: TasksQuery) -> Found:
     return rows + more, following
 
 
-async def _of_log_alone(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_log_alone(node: NodeApi, wanted: TasksQuery) -> Found:
     """Leaves out tasks that are in the store too, because the committed position has not passed them yet."""
     rows, following = await _of_log(node, wanted)
     doubtful = [row.id for row in rows if row.due or wanted.state in ("delayed", "blocked")]
@@ -190,7 +190,7 @@ async def _of_log_alone(node: NodeFacade, wanted: TasksQuery) -> Found:
     return [row for row in rows if row.id not in known], following
 
 
-async def _of_store(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_store(node: NodeApi, wanted: TasksQuery) -> Found:
     begin = parse_cursor(wanted.after)
     now_ms = wall_ms()
     until_ms = (wanted.due_before or WHEN_RESUMED_MS) if wanted.state == "delayed" else now_ms
@@ -219,12 +219,12 @@ async def _of_store(node: NodeFacade, wanted: TasksQuery) -> Found:
     return rows, str(DelayedCursor(following, 0)) if following is not None else None
 
 
-async def _forgotten(node: NodeFacade, wanted: TasksQuery, found: Iterable[Fetched]) -> set[TaskId]:
+async def _forgotten(node: NodeApi, wanted: TasksQuery, found: Iterable[Fetched]) -> set[TaskId]:
     """Only the list of blocked tasks pays for this look into the log."""
     return await forgotten_letters(node, (item.batch for item in found if wanted.state == "blocked"))
 
 
-def _fits(node: NodeFacade, wanted: TasksQuery, batch: TaskBatch, forgotten: set[TaskId]) -> bool:
+def _fits(node: NodeApi, wanted: TasksQuery, batch: TaskBatch, forgotten: set[TaskId]) -> bool:
     is_wanted = wanted.fits(batch.queue, batch.handler)
     return is_wanted and (wanted.state != "blocked" or bool(blocked_by(node.ledger, batch, forgotten)))
 
@@ -234,7 +234,7 @@ def _is_in(state: str, wanted: str) -> bool:
 
 
 def _waiting_row(
-    node: NodeFacade, task_id: TaskId, state: str, batch: TaskBatch, forgotten: set[TaskId]
+    node: NodeApi, task_id: TaskId, state: str, batch: TaskBatch, forgotten: set[TaskId]
 ) -> TaskRow:
     due_ms = true_due_ms(node.ledger, task_id, batch.due_ms) if batch.due_ms else 0
     due, submitted = when(due_ms), when(batch.submitted_ms)
@@ -245,7 +245,7 @@ def _waiting_row(
     )  # fmt: skip
 
 
-async def _of_log(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_log(node: NodeApi, wanted: TasksQuery) -> Found:
     start = _cursor(wanted.after)
     found, end = await node.with_log(lambda log: _read_on(log, start))
     rows: list[TaskRow] = []
@@ -304,7 +304,7 @@ _WORDS = {
 }
 
 
-def _states(node: NodeFacade, batch: TaskBatch) -> Iterator[tuple[int, TaskId, str]]:
+def _states(node: NodeApi, batch: TaskBatch) -> Iterator[tuple[int, TaskId, str]]:
     """The index, id and state of each task. Neighbours mostly have one state, so the ledger is asked for
     spans."""
     not_due = batch.due_ms > wall_ms()
@@ -322,7 +322,7 @@ def _states(node: NodeFacade, batch: TaskBatch) -> Iterator[tuple[int, TaskId, s
 # --- from the ledger, and from the parked tasks ------------------------------------------------------------
 
 
-def _of_suspects(node: NodeFacade, wanted: TasksQuery) -> Found:
+def _of_suspects(node: NodeApi, wanted: TasksQuery) -> Found:
     found, following = suspects_page(node, wanted.limit, wanted.after)
     rows = []
     for one in found:
@@ -331,7 +331,7 @@ def _of_suspects(node: NodeFacade, wanted: TasksQuery) -> Found:
     return rows, following
 
 
-async def _of_aside(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_aside(node: NodeApi, wanted: TasksQuery) -> Found:
     after = _cursor(wanted.after).row
     page = await node.with_log(lambda log: log.parked("dead", after, wanted.limit))
     rows = []
@@ -367,7 +367,7 @@ def _names(task: ParkedTask) -> tuple[str, str]:
     return batch.queue, batch.handler
 
 
-async def _of_cancelled(node: NodeFacade, wanted: TasksQuery) -> Found:
+async def _of_cancelled(node: NodeApi, wanted: TasksQuery) -> Found:
     """The newest cancelled tasks. There are no further pages."""
     events = await asyncio.to_thread(node.records.cancelled, CANCELLED_MAX)
     rows: dict[str, TaskRow] = {}
@@ -397,14 +397,14 @@ def _filter(wanted: TasksQuery) -> TaskFilter:
     )
 
 
-def _search(node: NodeFacade, wanted: TasksQuery, after: str) -> Page:
+def _search(node: NodeApi, wanted: TasksQuery, after: str) -> Page:
     """Blocks on the disk: call it in a thread."""
     above = (node.records.copied or 0) if wanted.uncopied else 0
     return node.records.search(_filter(wanted), wanted.limit, after or None, above=above)
 
 
 async def _of_history(
-    node: NodeFacade, request: web.Request, wanted: TasksQuery
+    node: NodeApi, request: web.Request, wanted: TasksQuery
 ) -> tuple[list[TaskRow], str | None, dict[str, str]]:
     """If the history goes to PostgreSQL: returns first what is not there yet, and then what is there.
 
@@ -434,7 +434,7 @@ async def _of_history(
 
 
 async def _of_database(
-    node: NodeFacade, database: HistoryDatabase, wanted: TasksQuery, after: str, limit: int
+    node: NodeApi, database: HistoryDatabase, wanted: TasksQuery, after: str, limit: int
 ) -> Found:
     try:
         page = await database.ask(database.search, _filter(wanted), limit, after or None)
@@ -445,7 +445,7 @@ async def _of_database(
 
 
 async def _of_files(
-    node: NodeFacade, request: web.Request, wanted: TasksQuery, after: str, *, uncopied: bool = False
+    node: NodeApi, request: web.Request, wanted: TasksQuery, after: str, *, uncopied: bool = False
 ) -> tuple[list[TaskRow], str | None, dict[str, str]]:
     """Merges a page of every node by time. ``next`` has a cursor for each node, so that no task is left
     out."""
@@ -467,7 +467,7 @@ async def _of_files(
     return _rows(node, wanted, [pages[name].attempts[at] for _, name, at in merged]), following, silent
 
 
-def _rows(node: NodeFacade, wanted: TasksQuery, attempts: Iterable[Attempt]) -> list[TaskRow]:
+def _rows(node: NodeApi, wanted: TasksQuery, attempts: Iterable[Attempt]) -> list[TaskRow]:
     """A row for each task, of its newest attempt."""
     rows: dict[str, TaskRow] = {}
     for attempt in attempts:
@@ -484,7 +484,7 @@ def _entries(name: str, page: Page) -> list[tuple[int, str, int]]:
     return [(-attempt.ended_ms, name, at) for at, attempt in enumerate(page.attempts)]
 
 
-def _attempt_row(node: NodeFacade, attempt: Attempt) -> TaskRow:
+def _attempt_row(node: NodeApi, attempt: Attempt) -> TaskRow:
     task_id = next(iter(attempt.ids))
     state = state_of(node.ledger, task_id, in_log=False)
     return TaskRow(
@@ -505,7 +505,7 @@ def _cursors(after: str) -> dict[str, str]:
 
 
 async def _ask_pages(
-    node: NodeFacade, request: web.Request, cursors: dict[str, str], uncopied: bool
+    node: NodeApi, request: web.Request, cursors: dict[str, str], uncopied: bool
 ) -> tuple[dict[str, Page], dict[str, str]]:
     ours = ("after", "local", "uncopied")
     query = {name: value for name, value in request.query.items() if name not in ours}

@@ -24,7 +24,7 @@ from oncekeeper.connection.discovery import ROLES, role_token
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, Unavailable
+from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable
 from oncekeeper.node.cluster.addresses import Address, ConfigError, is_loopback
 from oncekeeper.node.cluster.bundles import RefusedCode
 from oncekeeper.node.cluster.tls import NodeTls
@@ -56,7 +56,7 @@ STOP_S = 2.0  # how long a stopping server lets answers finish
 class HttpServer:
     def __init__(
         self,
-        node: NodeFacade,
+        node: NodeApi,
         address: Address,
         token: str,
         also_hosts: frozenset[str] = frozenset(),

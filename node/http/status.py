@@ -40,7 +40,7 @@ from oncekeeper.log.port import LogByQueue, TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
     LocalStatus,
-    NodeFacade,
+    NodeApi,
     NodeIdentity,
     PartitionStatus,
     Unavailable,
@@ -132,7 +132,7 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """The tasks that will not move without a person, by cause."""
 
 
-async def _report(node: NodeFacade) -> LocalStatus:
+async def _report(node: NodeApi) -> LocalStatus:
     status = await status_with_disks(node)
     if status.running or (found := await node.look_at_outbox(OUTBOX_S)) is None:
         return status
@@ -141,7 +141,7 @@ async def _report(node: NodeFacade) -> LocalStatus:
     )
 
 
-async def get_status(node: NodeFacade, query: LocalQuery) -> StatusAnswer | LocalStatus:
+async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalStatus:
     """Tasks by state
 
     Sums over all partitions, each by its owner's report. A partition that nobody reports counts all that is
@@ -255,7 +255,7 @@ def _node_row(report: LocalStatus, **more: Any) -> Any:
     return NodeRow(**{**more, **asdict(report), "partitions": numbers, "up": True})
 
 
-async def _this_node(node: NodeFacade, request: web.Request) -> Any:
+async def _this_node(node: NodeApi, request: web.Request) -> Any:
     who = node.identity
     refused = {**request.app[REFUSED]}  # type: ignore[index]
     status = await status_with_disks(node)
@@ -279,7 +279,7 @@ class NodeQuery(Query):
     ] = False
 
 
-async def get_node(node: NodeFacade, request: web.Request, query: NodeQuery) -> NodeRow:
+async def get_node(node: NodeApi, request: web.Request, query: NodeQuery) -> NodeRow:
     """This node
 
     Its identity, the public part of its configuration, and its state. `build` is a digest of the node's own
@@ -306,7 +306,7 @@ class NodesAnswer(msgspec.Struct):
     unreachable: list[str]
 
 
-async def get_nodes(node: NodeFacade, request: web.Request) -> NodesAnswer:
+async def get_nodes(node: NodeApi, request: web.Request) -> NodesAnswer:
     """All nodes
 
     One row a node of the cluster; a node that did not answer has `up: false` and the `error`. `sessions` is
@@ -338,7 +338,7 @@ class HealthQuery(Query):
     ready: Annotated[bool, Meta(description="1: the status is 503 while the node takes no work")] = False
 
 
-async def get_health(node: NodeFacade, query: HealthQuery) -> HealthAnswer:
+async def get_health(node: NodeApi, query: HealthQuery) -> HealthAnswer:
     """Whether the node lives
 
     For probes. Needs no token, so it says nothing that a stranger could use.

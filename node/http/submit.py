@@ -28,7 +28,7 @@ from oncekeeper.message.envelope import (
     validate_message,
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade
+from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
 from oncekeeper.node.operations.submit import IDS_MAX, allocate, submit, wrong_field
 from oncekeeper.submits.together import NOT_TOGETHER
@@ -51,7 +51,7 @@ class IdsAnswer(msgspec.Struct):
     count: int
 
 
-async def post_ids(node: NodeFacade, body: IdsBody) -> IdsAnswer:
+async def post_ids(node: NodeApi, body: IdsBody) -> IdsAnswer:
     """Allocate a range of ids
 
     For clients that write to the log themselves. `start` to `start + count - 1` are the caller's alone.
@@ -88,7 +88,7 @@ class SubmitQuery(Query):
     ] = False
 
 
-async def post_tasks(node: NodeFacade, request: web.Request, query: SubmitQuery) -> SubmitAnswer:
+async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) -> SubmitAnswer:
     """Submit tasks
 
     One message, or `{"tasks": [...]}`, or one message a line as application/x-ndjson. All of a call is stored

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
-from oncekeeper.node.api import ApiError, NodeFacade, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, read_id
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.lookup import messages_of
@@ -53,7 +53,7 @@ class SuspectsAnswer(msgspec.Struct):
     stale: bool
 
 
-async def get_suspects(node: NodeFacade, query: SuspectsQuery) -> SuspectsAnswer:
+async def get_suspects(node: NodeApi, query: SuspectsQuery) -> SuspectsAnswer:
     """Tasks in doubt
 
     In the order of their ids.
@@ -74,7 +74,7 @@ async def get_suspects(node: NodeFacade, query: SuspectsQuery) -> SuspectsAnswer
     return SuspectsAnswer(rows, following, counts.suspect, counts.held, stale=not is_fresh)
 
 
-def suspects_page(node: NodeFacade, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:
+def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:
     rows: list[SuspectRow] = []
     for run in node.ledger.suspects(read_id(after, "after") if after else None, limit + 1):
         one = run.suspect
@@ -110,7 +110,7 @@ class RulingsAnswer(msgspec.Struct):
     outcomes: list[RulingRow]
 
 
-async def post_rule(node: NodeFacade, body: RulingBody) -> RulingsAnswer:
+async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     """Rule on suspects
 
     `executed`: it took effect and never runs again. `not_executed`: it runs again. One `outcome` an id:
@@ -142,7 +142,7 @@ class CheckBody(ActBody, kw_only=True):
     fences: Fences
 
 
-async def post_check(node: NodeFacade, body: CheckBody) -> RulingsAnswer:
+async def post_check(node: NodeApi, body: CheckBody) -> RulingsAnswer:
     """Ask the check again
 
     For suspects that wait for a person because their check could not tell. `outcome`: `executed`, `not executed`,

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeFacade, ask_all
+from oncekeeper.node.api import NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, OutputLine, RecordedEvent
 from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query, read_id, when
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
@@ -104,7 +104,7 @@ class WhyQuery(Query):
     value_bytes: Annotated[int, Meta(ge=0, description="a longer body or result is null; 0: no limit")] = 0
 
 
-async def get_task(node: NodeFacade, id: TaskId, query: LocalQuery) -> TaskAnswer | History:
+async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer | History:
     """One task
 
     Message, state, places in the log, attempts, decisions.
@@ -112,7 +112,7 @@ async def get_task(node: NodeFacade, id: TaskId, query: LocalQuery) -> TaskAnswe
     return await local_history(node, id) if query.local else view(await gather(node, id))
 
 
-async def get_why(node: NodeFacade, id: TaskId, query: WhyQuery) -> TaskAnswer:
+async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
     """The story of one task
 
     The same, and `story`: sentences in the order of time.
@@ -169,7 +169,7 @@ def _event_row(event: RecordedEvent) -> EventRow:
     )  # fmt: skip
 
 
-async def get_tree(node: NodeFacade, id: TaskId) -> Branch:
+async def get_tree(node: NodeApi, id: TaskId) -> Branch:
     """Which tasks come before a task
 
     `before` has those that it waits for (`after` in its message), and so on. Neighbours that were submitted
@@ -201,7 +201,7 @@ class LogsAnswer(msgspec.Struct):
     unreachable: tuple[str, ...] = ()
 
 
-async def get_logs(node: NodeFacade, id: TaskId, query: LocalQuery) -> LogsAnswer:
+async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     """What a task has printed and logged
 
     By attempt. Attempts that failed are kept as long as the history; of others, only running and recent ones.
@@ -214,7 +214,7 @@ async def get_logs(node: NodeFacade, id: TaskId, query: LocalQuery) -> LogsAnswe
     return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)))
 
 
-async def _own_logs(node: NodeFacade, task: str) -> list[AttemptLogs]:
+async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:
     recent = node.printed(task)
     outputs = await asyncio.to_thread(node.records.outputs, task)
     kept = {output.fence for output in outputs}
@@ -249,7 +249,7 @@ class ResultAnswer(msgspec.Struct):
     unreachable: tuple[str, ...] | UnsetType = UNSET
 
 
-async def get_result(node: NodeFacade, id: TaskId, query: ResultQuery) -> ResultAnswer:
+async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAnswer:
     """What came of a task
 
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
@@ -288,7 +288,7 @@ class CancelBody(ActBody):
     running: Annotated[bool, Meta(description="also stop it if it runs")] = False
 
 
-async def post_cancel(node: NodeFacade, id: TaskId, body: CancelBody) -> ActAnswer:
+async def post_cancel(node: NodeApi, id: TaskId, body: CancelBody) -> ActAnswer:
     """Delete a task before it starts, or stop it
 
     200: it will not run again. With `running`, `state` may still be `suspect`: it was stopped, and evidence decides
@@ -302,7 +302,7 @@ async def post_cancel(node: NodeFacade, id: TaskId, body: CancelBody) -> ActAnsw
     return ActAnswer(id_text(id), "cancelled", "cancelled")
 
 
-async def post_retry(node: NodeFacade, id: TaskId, body: ActBody) -> ActAnswer:
+async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:
     """Run a dead or cancelled task again
 
     From attempt 1. 409: it is neither, or its message is gone (`outcome`).
@@ -325,7 +325,7 @@ class ManyAnswer(msgspec.Struct):
     refused: list[RefusedRow]
 
 
-async def post_cancel_many(node: NodeFacade, body: ManyBody) -> ManyAnswer:
+async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
     """Delete tasks before they start
 
     `refused` names those that had started or ended. Asking again is safe.
@@ -333,7 +333,7 @@ async def post_cancel_many(node: NodeFacade, body: ManyBody) -> ManyAnswer:
     return await _do_many(node, body, cancel_and_retry.cancel_all)
 
 
-async def post_retry_many(node: NodeFacade, body: ManyBody) -> ManyAnswer:
+async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
     """Run dead or cancelled tasks again
 
     `refused` names those that are neither, or whose message is gone.
@@ -342,9 +342,9 @@ async def post_retry_many(node: NodeFacade, body: ManyBody) -> ManyAnswer:
 
 
 async def _do_many(
-    node: NodeFacade,
+    node: NodeApi,
     body: ManyBody,
-    act: Callable[[NodeFacade, list[TaskId], str], Awaitable[cancel_and_retry.Refusals]],
+    act: Callable[[NodeApi, list[TaskId], str], Awaitable[cancel_and_retry.Refusals]],
 ) -> ManyAnswer:
     ids = list(dict.fromkeys(read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)))
     refused = await act(node, ids, body.name())
@@ -360,7 +360,7 @@ class StatesAnswer(msgspec.Struct):
     states: dict[str, int]
 
 
-async def post_states(node: NodeFacade, body: StatesBody) -> StatesAnswer:
+async def post_states(node: NodeApi, body: StatesBody) -> StatesAnswer:
     """How many of these tasks are in which state"""
     ids = [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)]
     return StatesAnswer(dict(Counter(state_of(node.ledger, task_id) for task_id in ids)))
@@ -370,7 +370,7 @@ class RescheduleBody(ActBody, kw_only=True):
     due: EpochMs
 
 
-async def post_reschedule(node: NodeFacade, id: TaskId, body: RescheduleBody) -> ActAnswer:
+async def post_reschedule(node: NodeApi, id: TaskId, body: RescheduleBody) -> ActAnswer:
     """Let a delayed task run at another time
 
     `due` is an ISO 8601 time within a year; past: now. 200: it runs by that time alone. 409: it has started
@@ -388,7 +388,7 @@ class DelaysAnswer(msgspec.Struct):
     clear: bool
 
 
-async def post_delays_changed(node: NodeFacade, body: DelaysBody) -> DelaysAnswer:
+async def post_delays_changed(node: NodeApi, body: DelaysBody) -> DelaysAnswer:
     """Between nodes: delayed tasks were moved
 
     Forget what is known of these partitions' delayed tasks; `clear`: nothing of it is in a claim.

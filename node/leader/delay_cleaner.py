@@ -28,7 +28,7 @@ from attrs import define
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Delayed, DelayStore, LogPosition, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog, Undecodable, UnknownAppend, Unsent
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -67,9 +67,9 @@ class _Unreadable(Exception):
 
 
 @define(eq=False, slots=False)
-class Leftovers:
+class DelayCleaner:
     _ledger: Ledger
-    _log: PatientLog
+    _log: RetryingLog
     _is_leader: Callable[[], bool]
     _barrier: Callable[[], Awaitable[bool]]
     """Waits until the replica has all that was decided before. Returns False if that cannot be known."""

@@ -179,7 +179,7 @@ def _note_of(queue: str) -> str:
 
 
 @define(eq=False, slots=False)
-class ScheduleDriver:
+class ScheduleFirer:
     """Each node has one. It works while its node leads and there are schedules, on the node's event loop.
 
     ``barrier`` waits until our replica of the ledger has caught up, and returns whether it has.

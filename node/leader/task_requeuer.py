@@ -28,7 +28,7 @@ from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import LOADED_AT_ONCE, PAGE_BYTES, ParkedTask, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.ledger import Ledger
 
 SWEEP_MS = 60_000
@@ -45,7 +45,7 @@ PAGE = 500
 
 
 @define(eq=False, slots=False)
-class Sweeping:
+class TaskRequeuer:
     """Looks at parked tasks when an event frees them, and at all of them
     when this node becomes the leader and once a minute.
 
@@ -55,7 +55,7 @@ class Sweeping:
     """
 
     _ledger: Ledger
-    _log: PatientLog
+    _log: RetryingLog
     _is_leader: Callable[[], bool]
     _barrier: Callable[[], Awaitable[bool]]
     _wake: Callable[[set[int]], None]

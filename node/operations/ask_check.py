@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from oncekeeper.dedup.ids import TaskId, ids_of, key_places
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import ApiError, NodeFacade, Unavailable, fresh
+from oncekeeper.node.api import ApiError, NodeApi, Unavailable, fresh
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
 from oncekeeper.raft.ledger.commands import Verdict
@@ -27,7 +27,7 @@ DECIDED = ("executed", "not executed")
 SAID = {Verdict.EXECUTED: "found its effect", Verdict.NOT_EXECUTED: "found no effect"}
 
 
-async def ask_check(node: NodeFacade, fences: Mapping[TaskId, int], by: str) -> dict[TaskId, str]:
+async def ask_check(node: NodeApi, fences: Mapping[TaskId, int], by: str) -> dict[TaskId, str]:
     """Returns what came of each task, in words: "executed", "not executed", or why it is still in doubt.
 
     ``fences``: for each suspect the fence that the list of suspects showed.
@@ -46,14 +46,14 @@ async def ask_check(node: NodeFacade, fences: Mapping[TaskId, int], by: str) -> 
     }
 
 
-async def _ask_one(node: NodeFacade, task_id: TaskId, fence: int, batch: TaskBatch | None, by: str) -> str:
+async def _ask_one(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | None, by: str) -> str:
     try:
         return await _ask(node, task_id, fence, batch, by)
     except (ApiError, Unavailable) as error:  # the others may still be decided
         return str(error)
 
 
-async def _ask(node: NodeFacade, task_id: TaskId, fence: int, batch: TaskBatch | None, by: str) -> str:
+async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | None, by: str) -> str:
     standing = node.ledger.describe(task_id)
     if why_not := _why_not(node, standing, fence, batch):
         return why_not
@@ -83,7 +83,7 @@ async def _ask(node: NodeFacade, task_id: TaskId, fence: int, batch: TaskBatch |
     return verdict.name.lower().replace("_", " ") if outcome == RULED else outcome
 
 
-def _why_not(node: NodeFacade, standing: TaskState, fence: int, batch: TaskBatch | None) -> str:
+def _why_not(node: NodeApi, standing: TaskState, fence: int, batch: TaskBatch | None) -> str:
     if standing.state != "suspect":
         return NO_SUSPECT
     if standing.fence != fence:

@@ -11,7 +11,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, run_texts
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import ApiError, NodeFacade, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.operations.delayed_tasks import places_of
 from oncekeeper.node.operations.lookup import state_in_log, state_of
@@ -56,7 +56,7 @@ def blocked_by(ledger: Ledger, batch: TaskBatch, forgotten: Container[TaskId]) -
     return ""
 
 
-async def forgotten_letters(node: NodeFacade, batches: Iterable[TaskBatch]) -> set[TaskId]:
+async def forgotten_letters(node: NodeApi, batches: Iterable[TaskBatch]) -> set[TaskId]:
     """Returns the dead letters that these tasks wait for, and that the ledger has forgotten. They block a task
     whatever its ``if_fails`` is, because only the ledger lets it go on."""
     awaited = dict.fromkeys(look_before(node.ledger, batch).awaited for batch in batches if batch.after)
@@ -71,7 +71,7 @@ def _dead_among(ids: Ids, log: TaskLog) -> set[TaskId]:
     return {task.id for task in log.find_parked(ids) if state_in_log(log, task.id) == "dead"}
 
 
-async def tree_of(node: NodeFacade, task_id: TaskId) -> Branch:
+async def tree_of(node: NodeApi, task_id: TaskId) -> Branch:
     """Returns a task with all tasks before it, as far as their messages are kept. Raises ApiError 404."""
     await fresh(node)
     ids = Ids((), (task_id,)) if isinstance(task_id, bytes) else Ids(((task_id, 1),))
@@ -92,7 +92,7 @@ async def tree_of(node: NodeFacade, task_id: TaskId) -> Branch:
     return root
 
 
-async def _branch(node: NodeFacade, ids: Ids) -> tuple[Branch, Ids]:
+async def _branch(node: NodeApi, ids: Ids) -> tuple[Branch, Ids]:
     """Returns the tasks as a branch, and the tasks before the first of them."""
     states = Counter[str]()
     for span in node.ledger.classify(ids):

@@ -36,7 +36,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
     ApiError,
     LedgerAndLog,
-    NodeFacade,
+    NodeApi,
     OutcomeUnknown,
     PeerUnreachable,
     Unavailable,
@@ -187,7 +187,7 @@ def _was_freed(node: LedgerAndLog, task_id: TaskId) -> bool:
     return node.ledger.describe(task_id).state in ("waiting", "claimed", "suspect")
 
 
-async def stop(node: NodeFacade, task_id: TaskId, by: str) -> str:
+async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     """Cancels a task, also while it runs, and returns its state after at most STOP_MS.
 
     "cancelled": it will not run again, and nothing of it took effect as far as the handler or the evidence tells.
@@ -215,7 +215,7 @@ async def stop(node: NodeFacade, task_id: TaskId, by: str) -> str:
     return state
 
 
-async def _stop_there(node: NodeFacade, holder: str, task_id: TaskId, by: str) -> str:
+async def _stop_there(node: NodeApi, holder: str, task_id: TaskId, by: str) -> str:
     path, body = f"/v1/tasks/{id_text(task_id)}/cancel", {"by": by, "running": True}
     try:
         answer = await node.ask_peer(holder, "POST", path, body, timeout_ms=STOP_MS + PROPOSE_MS)

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.cluster.addresses import NODE_ID, NODE_ID_RULE
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.telemetry.stall import WAY_OUT
@@ -36,7 +36,7 @@ PROPOSE_MS: Final = 2_500
 PAUSE_S: Final = 0.1
 
 
-async def add_member(node: NodeFacade, wanted: Member) -> Members:
+async def add_member(node: NodeApi, wanted: Member) -> Members:
     """Adds a node. ``wanted.votes``: whether it gets a vote when it has caught up. A node that replaces another one
     votes if that one does. Asking twice is safe. Raises ApiError."""
     if not NODE_ID.fullmatch(wanted.name):
@@ -113,7 +113,7 @@ def check_new(members: Members, wanted: Member) -> None:
             )
 
 
-async def remove_member(node: NodeFacade, name: str) -> Members:
+async def remove_member(node: NodeApi, name: str) -> Members:
     """Lets a node end its work and leave the cluster for good. Asking twice is safe. Raises ApiError."""
 
     def change(members: Members) -> Members:
@@ -128,7 +128,7 @@ async def remove_member(node: NodeFacade, name: str) -> Members:
     return await _change(node, change)
 
 
-async def change_vote(node: NodeFacade, name: str, *, votes: bool) -> Members:
+async def change_vote(node: NodeApi, name: str, *, votes: bool) -> Members:
     """Gives a node a vote, or takes it, while the node goes on with its work. Asking twice is safe. Raises
     ApiError."""
     await await_version(node, OBSERVERS_SINCE, "an observer", "votes")
@@ -181,7 +181,7 @@ def check_rest(members: Members, leaves: str, alive: set[str]) -> None:
         )
 
 
-async def _change(node: NodeFacade, change: Callable[[Members], Members]) -> Members:
+async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Members:
     """Changes the list of members. Returns the list that is then in force.
 
     ``change`` may be called several times. It returns its argument if nothing is left to do."""
@@ -212,7 +212,7 @@ async def _change(node: NodeFacade, change: Callable[[Members], Members]) -> Mem
     raise error
 
 
-async def _propose(node: NodeFacade, change: Change) -> ApiError:
+async def _propose(node: NodeApi, change: Change) -> ApiError:
     """Proposes a list. Returns the error that is true if the list is not in force then."""
     try:
         await node.change_members(change, PROPOSE_MS)

@@ -14,7 +14,7 @@ from oncekeeper.encryption.keyring import KeyMissing, keys_in
 from oncekeeper.errors import InvalidSchedule, InvalidTask
 from oncekeeper.message.envelope import Message, check_body, check_options
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.submit import IdBlocks, check_messages, submit
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable
@@ -36,7 +36,7 @@ class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     catch_up: str = "latest"
 
 
-def find(node: NodeFacade, name: str) -> Schedule:
+def find(node: NodeApi, name: str) -> Schedule:
     """The schedule as this node knows it. Raises ApiError 404 if there is none."""
     known = node.ledger.schedules.get(name)
     if known is None:
@@ -44,7 +44,7 @@ def find(node: NodeFacade, name: str) -> Schedule:
     return known
 
 
-def shown_body(node: NodeFacade, timetable: Timetable) -> object:
+def shown_body(node: NodeApi, timetable: Timetable) -> object:
     """Returns the body for people. It may be encrypted in the ledger; if its key is missing, a text says so."""
     try:
         return msgspec.Raw(node.ring.open(timetable.body))
@@ -58,7 +58,7 @@ def schedule_keys(ledger: Ledger) -> set[str]:
     return keys_in(schedules + [each.timetable.body for each in ledger.firings.values()])
 
 
-def _sealed(node: NodeFacade, name: str, body: bytes) -> bytes:
+def _sealed(node: NodeApi, name: str, body: bytes) -> bytes:
     """Returns the body as the ledger gets it. The same body gives the same bytes, as long as the same key encrypts.
     So a schedule that is put again does not change."""
     if not node.ring.writes:
@@ -70,14 +70,14 @@ def _sealed(node: NodeFacade, name: str, body: bytes) -> bytes:
     return node.ring.seal([(b"", body)])[0]
 
 
-async def put(node: NodeFacade, name: str, wanted: WantedSchedule, by: str) -> Schedule:
+async def put(node: NodeApi, name: str, wanted: WantedSchedule, by: str) -> Schedule:
     """Makes a schedule, or changes it. Raises ApiError 400 for a wrong field, and as ``change``."""
     timetable = await _timetable(node, name, wanted)
     await change(node, name, PutSchedule(name, timetable, BY_HAND, by, wall_ms()))
     return find(node, name)
 
 
-async def pause(node: NodeFacade, name: str, by: str, *, paused: bool) -> Schedule:
+async def pause(node: NodeApi, name: str, by: str, *, paused: bool) -> Schedule:
     """Pauses a schedule, or resumes it. Raises ApiError 404 if there is none, and as ``change``."""
     await fresh(node)
     find(node, name)
@@ -85,14 +85,14 @@ async def pause(node: NodeFacade, name: str, by: str, *, paused: bool) -> Schedu
     return find(node, name)
 
 
-async def delete(node: NodeFacade, name: str, by: str) -> None:
+async def delete(node: NodeApi, name: str, by: str) -> None:
     """Deletes a schedule. Raises ApiError 404 if there is none, and as ``change``."""
     await fresh(node)
     find(node, name)
     await change(node, name, DeleteSchedule(name, BY_HAND, by))
 
 
-async def fire(node: NodeFacade, blocks: IdBlocks, name: str, task_id: TaskId | None, by: str) -> TaskId:
+async def fire(node: NodeApi, blocks: IdBlocks, name: str, task_id: TaskId | None, by: str) -> TaskId:
     """Submits the schedule's task once more, now, and returns its id."""
     await fresh(node)
     timetable = find(node, name).timetable
@@ -118,7 +118,7 @@ def task_by_hand(name: str, timetable: Timetable, task_id: TaskId | None, by: st
     )
 
 
-async def change(node: NodeFacade, name: str, command: Command) -> None:
+async def change(node: NodeApi, name: str, command: Command) -> None:
     """Proposes one change to the ledger.
 
     Raises ApiError: 409 if the application declares the schedule, 400 if the ledger rejects the change, 504 if the
@@ -148,7 +148,7 @@ def _declared_in_code(name: str) -> ApiError:
     )
 
 
-async def _timetable(node: NodeFacade, name: str, wanted: WantedSchedule) -> Timetable:
+async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timetable:
     """Checks all that a schedule needs. Raises ApiError 400 that names the wrong field."""
     try:
         line, zone, catch_up = schedules.check(wanted.schedule, wanted.tz, wanted.catch_up)

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 
 import msgspec
 
-from oncekeeper.node.api import LocalStatus, NodeFacade
+from oncekeeper.node.api import LocalStatus, NodeApi
 
 LOW_SHARE = 0.05
 LOW_BYTES = 10 << 30
 """A disk is almost full if less than this share and less than so many bytes are free."""
 
 
-async def disks(node: NodeFacade) -> dict[str, tuple[int, int]]:
+async def disks(node: NodeApi) -> dict[str, tuple[int, int]]:
     """Returns for each use of a disk how many bytes are free, and the size of the file system."""
     places = node.counts.disks
     return await asyncio.to_thread(_look, places) if places else {}
@@ -32,7 +32,7 @@ def _look(places: Mapping[str, str]) -> dict[str, tuple[int, int]]:
     return found
 
 
-async def status_with_disks(node: NodeFacade) -> LocalStatus:
+async def status_with_disks(node: NodeApi) -> LocalStatus:
     """Returns the node's status, with a note for each disk that is almost full."""
     status = node.local_status()
     low = [

@@ -20,7 +20,7 @@ from oncekeeper.log.generation import generations_of
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, ResultLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, ask_all, fresh
+from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
 from oncekeeper.node.coordinator.coordinator import EXPIRED
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
@@ -125,7 +125,7 @@ def state_in_log(log: TaskLog, task_id: TaskId) -> str:
 # --- all that is known --------------------------------------------------------------------------------------
 
 
-async def local_history(node: NodeFacade, task_id: TaskId) -> History:
+async def local_history(node: NodeApi, task_id: TaskId) -> History:
     """What this node has recorded of a task, and what it does with the task now."""
 
     def recorded() -> tuple[tuple[Attempt, ...], tuple[RecordedEvent, ...]]:
@@ -135,7 +135,7 @@ async def local_history(node: NodeFacade, task_id: TaskId) -> History:
     return History(attempts, events, node.where(task_id), node.progress(task_id))
 
 
-async def _database_history(node: NodeFacade, task_id: TaskId) -> tuple[History, dict[str, str]]:
+async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[History, dict[str, str]]:
     """What PostgreSQL has of a task, also after the nodes' files have forgotten it; or why it does not answer."""
     database = node.history
     if database is None:
@@ -157,7 +157,7 @@ def _recovery(log: TaskLog) -> tuple[int, int]:
     return (0, 0) if record is None else record.recovery_entries
 
 
-async def gather(node: NodeFacade, task_id: TaskId) -> why.Facts:
+async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id."""
 
     async def ours() -> tuple[bool, History]:
@@ -230,13 +230,13 @@ async def gather(node: NodeFacade, task_id: TaskId) -> why.Facts:
     )
 
 
-def _perhaps_in_outbox(node: NodeFacade, task_id: TaskId) -> str:
+def _perhaps_in_outbox(node: NodeApi, task_id: TaskId) -> str:
     if isinstance(task_id, bytes) and any(stall.cause in OF_OUTBOX for stall in node.local_status().stalls):
         return "; it may be among the tasks that are stuck in the outbox: oncekeeper attention"
     return ""
 
 
-async def _awaited(node: NodeFacade, batch: TaskBatch) -> why.Awaited | None:
+async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
     """The task that a dependent waits for; None if it waits for none any more."""
     awaited = look_before(node.ledger, batch).awaited
     if awaited is None:
@@ -251,7 +251,7 @@ async def _awaited(node: NodeFacade, batch: TaskBatch) -> why.Awaited | None:
     return why.Awaited(awaited, state, executed, len(batch.after), head)
 
 
-async def _state_now(node: NodeFacade, task_id: TaskId) -> str:
+async def _state_now(node: NodeApi, task_id: TaskId) -> str:
     found = await node.with_log(lambda log: state_in_log(log, task_id))
     standing = node.ledger.describe(task_id)
     if standing.state == "cancelled" and standing.by == EXPIRED:
@@ -259,7 +259,7 @@ async def _state_now(node: NodeFacade, task_id: TaskId) -> str:
     return found if standing.state in ("new", "unallocated") else state_of(node.ledger, task_id)
 
 
-async def _first_of_chain(node: NodeFacade, task_id: TaskId) -> TaskId:
+async def _first_of_chain(node: NodeApi, task_id: TaskId) -> TaskId:
     """Follows ``after`` from a task to the one that waits for no other, for at most CHAIN_MAX tasks."""
     for _ in range(CHAIN_MAX):
         if state_of(node.ledger, task_id) != "waiting":
@@ -272,7 +272,7 @@ async def _first_of_chain(node: NodeFacade, task_id: TaskId) -> TaskId:
     return task_id
 
 
-async def _ask_histories(node: NodeFacade, task_id: TaskId) -> tuple[list[History], dict[str, str]]:
+async def _ask_histories(node: NodeApi, task_id: TaskId) -> tuple[list[History], dict[str, str]]:
     """The histories of all other nodes, and for each node that gave none the reason."""
     answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}?local=1", History)
     return list(answers.values()), silent
@@ -340,7 +340,7 @@ def messages_of(
 # --- results ------------------------------------------------------------------------------------------------
 
 
-async def wait_until_ended(node: NodeFacade, task_id: TaskId, wait_ms: int) -> str:
+async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> str:
     """Waits up to ``wait_ms`` until the task has ended, and returns its state. Raises ApiError 404 for no task."""
     standing = node.ledger.describe(task_id)
     if standing.state not in ("executed", "dead", "cancelled"):
@@ -357,7 +357,7 @@ async def wait_until_ended(node: NodeFacade, task_id: TaskId, wait_ms: int) -> s
     return state_of(node.ledger, task_id)
 
 
-async def _must_exist(node: NodeFacade, task_id: TaskId) -> None:
+async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
     """Raises ApiError 404 unless the task is in the log or, by now, in the ledger."""
     if await node.with_log(lambda log: bool(log.find(task_id)) or bool(log.find_parked(ids_of([task_id])))):
         return
@@ -366,7 +366,7 @@ async def _must_exist(node: NodeFacade, task_id: TaskId) -> None:
         raise ApiError(404, f"no task {id_text(task_id)} is known", "id")
 
 
-async def find_result(node: NodeFacade, task_id: TaskId) -> FoundResult:
+async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
     """Returns the result of the attempt that finished. Only the node
     that ran it has stored the result, so all nodes are asked."""
     silent: dict[str, str] = {}
@@ -406,13 +406,13 @@ def finished_attempt(attempts: Sequence[Attempt]) -> Attempt | None:
     return done[-1] if done else None
 
 
-def _settled_by_evidence(node: NodeFacade, task_id: TaskId) -> bool:
+def _settled_by_evidence(node: NodeApi, task_id: TaskId) -> bool:
     """Whether the ledger ruled that the task was executed, after its node was lost. Blocks on the disk."""
     events = node.records.events(task_id)
     return any(event.kind is EventKind.RESOLVED and event.what == "executed" for event in events)
 
 
-async def last_error(node: NodeFacade, task_id: TaskId) -> str:
+async def last_error(node: NodeApi, task_id: TaskId) -> str:
     attempts, _ = await _attempts(node, task_id)
     for attempt in reversed(attempts):
         if attempt.error:
@@ -421,7 +421,7 @@ async def last_error(node: NodeFacade, task_id: TaskId) -> str:
     return aside[0].reason if aside else "no reason is recorded"
 
 
-async def _attempts(node: NodeFacade, task_id: TaskId) -> tuple[tuple[Attempt, ...], dict[str, str]]:
+async def _attempts(node: NodeApi, task_id: TaskId) -> tuple[tuple[Attempt, ...], dict[str, str]]:
     mine = await local_history(node, task_id)
     if any(attempt.ending is Ending.DONE for attempt in mine.attempts):
         return mine.attempts, {}

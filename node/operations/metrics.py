@@ -15,7 +15,7 @@ from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.delay_port import delays_of
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import LocalStatus, NodeFacade
+from oncekeeper.node.api import LocalStatus, NodeApi
 from oncekeeper.node.operations.disks import disks
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.served_queues import unserved_queues
@@ -30,7 +30,7 @@ STATES = ("executed", "claimed", "suspect", "held", "dead", "cancelled", "retryi
 HELD_LOOKED_AT = 1000
 
 
-async def gather(node: NodeFacade) -> Found:
+async def gather(node: NodeApi) -> Found:
     status = node.local_status()
     now_ms = wall_ms()
     try:
@@ -74,7 +74,7 @@ def _backlog(log: TaskLog, status: LocalStatus) -> Found:
     }
 
 
-def _of_tasks(node: NodeFacade, status: LocalStatus) -> Found:
+def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
     counts, handlers, flow = node.counts, node.handlers, node.flow().queues
     none_yet = {
         (counts.queue(info.queue), name, ending): 0 for name, info in handlers.items() for ending in ENDINGS
@@ -99,7 +99,7 @@ def _of_tasks(node: NodeFacade, status: LocalStatus) -> Found:
     }
 
 
-def _of_ledger(node: NodeFacade, now_ms: int) -> Found:
+def _of_ledger(node: NodeApi, now_ms: int) -> Found:
     ledger, counts = node.ledger, node.ledger.counts()
     values: dict[str, Any] = {
         "ledger_tasks": {state: getattr(counts, state) for state in STATES},
@@ -114,7 +114,7 @@ def _of_ledger(node: NodeFacade, now_ms: int) -> Found:
     return values
 
 
-def _of_node(node: NodeFacade, status: LocalStatus) -> Found:
+def _of_node(node: NodeApi, status: LocalStatus) -> Found:
     counts, workers = node.counts, dict(status.workers)
     values: dict[str, Any] = {
         "build_info": {node.identity.version: 1},

@@ -17,7 +17,7 @@ CAUSE_HOURS = 7 * 24
 LATE_MS = 600_000
 
 
-class Node(msgspec.Struct, frozen=True):
+class NodeSummary(msgspec.Struct, frozen=True):
     node: str
     role: str = ""
     running: int = 0
@@ -32,7 +32,7 @@ class Status(msgspec.Struct, frozen=True):
     tasks: dict[str, int]
     held: int
     fresh: bool
-    nodes: tuple[Node, ...]
+    nodes: tuple[NodeSummary, ...]
     unreachable: tuple[str, ...]
     unserved_queues: tuple[str, ...] = ()
     voters: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class Suspect(msgspec.Struct, frozen=True):
     handler: str | None = None
 
 
-class Suspects(msgspec.Struct, frozen=True):
+class SuspectList(msgspec.Struct, frozen=True):
     suspects: tuple[Suspect, ...] = ()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import Fetched, TaskLog
-from oncekeeper.node.api import NodeFacade, PartitionStatus
+from oncekeeper.node.api import NodeApi, PartitionStatus
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -15,7 +15,7 @@ LOOKED_AT = 100
 BYTES_MAX = 1 << 20
 
 
-async def oldest_waiting(node: NodeFacade, now_ms: int) -> dict[str, int]:
+async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
     """Returns for each queue when the oldest task could run that no node has begun: milliseconds of the epoch.
 
     Queues without such tasks are left out. It reads the log, so the answer is kept for some seconds."""

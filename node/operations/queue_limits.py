@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from oncekeeper.declarations.limits import COUNT_MAX, WEIGHT_MAX, parse_rate, whole
-from oncekeeper.node.api import ApiError, NodeFacade, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.coordinator.limit_gate import LIMITED_SINCE, declared_limits, too_many_reserved
 from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one
 from oncekeeper.node.operations.ledger_version import await_version
@@ -28,7 +28,7 @@ class WantedLimit(msgspec.Struct, frozen=True):
     reserved: int | None = None
 
 
-def known_queues(node: NodeFacade) -> set[str]:
+def known_queues(node: NodeApi) -> set[str]:
     """The queues that the application or a person has named. Tasks may be submitted to any other name, too."""
     limits = (scope.partition(":") for scope in node.ledger.limits.by_scope)
     return {
@@ -39,7 +39,7 @@ def known_queues(node: NodeFacade) -> set[str]:
     }
 
 
-async def put_limit(node: NodeFacade, queue: str, wanted: WantedLimit, by: str, *, is_new: bool) -> Limit:
+async def put_limit(node: NodeApi, queue: str, wanted: WantedLimit, by: str, *, is_new: bool) -> Limit:
     """Sets what ``wanted`` names, and leaves the rest. Raises ApiError 400 or 404 before anything changes.
 
     ``is_new``: the queue need not be known.
@@ -60,7 +60,7 @@ async def put_limit(node: NodeFacade, queue: str, wanted: WantedLimit, by: str, 
     return node.ledger.limits.by_scope[scope]
 
 
-async def as_declared(node: NodeFacade, queue: str) -> Limit:
+async def as_declared(node: NodeApi, queue: str) -> Limit:
     """Gives the queue the limits that the application declares, and returns them."""
     await fresh(node)
     await await_version(node, LIMITED_SINCE, "a limit")
@@ -95,7 +95,7 @@ def _changed(limit: Limit, wanted: WantedLimit) -> Limit:
     return limit
 
 
-def _check_reserved(node: NodeFacade, queue: str, reserved: int) -> None:
+def _check_reserved(node: NodeApi, queue: str, reserved: int) -> None:
     scopes = node.ledger.limits.by_scope.items()
     others = sum(limit.reserved for scope, limit in scopes if scope != f"queue:{queue}")
     if reserved and (wrong := too_many_reserved(reserved + others, node.flow().slots)):

@@ -51,7 +51,7 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
+from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
 from oncekeeper.node.operations.lookup import state_of
@@ -110,7 +110,7 @@ Propose = Callable[[tuple[Command, ...], int], Awaitable[tuple[Answer, ...]]]
 # --- what people ask for ----------------------------------------------------------------------------------------
 
 
-async def reschedule(node: NodeFacade, task_id: TaskId, due_ms: int) -> str:
+async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
     """Lets a delayed task run at another time. Returns its new state: "delayed", or "waiting" if the time has come.
 
     Raises ApiError if the task cannot be rescheduled, Unavailable if nothing was changed, and OutcomeUnknown if the
@@ -159,7 +159,7 @@ async def reschedule(node: NodeFacade, task_id: TaskId, due_ms: int) -> str:
             raise _why_not(node, task_id, result)
 
 
-def _why_not(node: NodeFacade, task_id: TaskId, refused: Refused) -> ApiError:
+def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
     match refused:
         case NoSuchTask():
             return ApiError(404, f"no task {id_text(task_id)} is known", "id")
@@ -176,7 +176,7 @@ def _why_not(node: NodeFacade, task_id: TaskId, refused: Refused) -> ApiError:
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
 
 
-async def forget_fetched(node: NodeFacade, partitions: frozenset[int]) -> bool:
+async def forget_fetched(node: NodeApi, partitions: frozenset[int]) -> bool:
     """Answers a node that has moved delayed tasks of these partitions. True: this node has forgotten which of them
     it had fetched, and has no claim for them under way."""
     return await node.delays_changed(partitions, ASK_PEER_MS - ANSWER_PEER_MS)
@@ -191,10 +191,10 @@ class WithLog(Protocol):
 
 @define(eq=False, slots=False)
 class Rescheduling:
-    """``propose`` and ``barrier`` take a timeout in milliseconds and raise what NodeFacade's methods raise.
+    """``propose`` and ``barrier`` take a timeout in milliseconds and raise what NodeApi's methods raise.
 
     ``tell(node, partitions)`` tells a node, also this one, that delayed tasks of these partitions were moved.
-    It returns True if the node confirmed that it has no claim for them under way (NodeFacade.delays_changed).
+    It returns True if the node confirmed that it has no claim for them under way (NodeApi.delays_changed).
     """
 
     _ledger: Ledger

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 
-from oncekeeper.node.api import NodeFacade
+from oncekeeper.node.api import NodeApi
 from oncekeeper.worker.messages import HandlerInfo
 
 
@@ -22,7 +22,7 @@ def unknown_queue(served: Set[str], handlers: Mapping[str, HandlerInfo]) -> str:
     return f"queues: the application names no queue {unknown[0]!r}, only {', '.join(sorted(declared))}"
 
 
-def unserved_queues(node: NodeFacade, found: Set[str]) -> list[str]:
+def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
     """Returns the queues from which no live node takes tasks.
 
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.

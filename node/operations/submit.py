@@ -23,7 +23,7 @@ from oncekeeper.errors import KeyConflict
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeFacade, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.text.cutting import listed
 
@@ -45,7 +45,7 @@ class IdBlocks:
         self._next = 0
         self._end = 0
 
-    async def take(self, node: NodeFacade, count: int) -> int:
+    async def take(self, node: NodeApi, count: int) -> int:
         """Returns the first of ``count`` neighbouring ids. Raises Unavailable: then no id was handed out."""
         async with self._lock:
             if self._end - self._next < count:
@@ -59,7 +59,7 @@ class IdBlocks:
             return start
 
 
-async def allocate(node: NodeFacade, count: int) -> Allocated:
+async def allocate(node: NodeApi, count: int) -> Allocated:
     """Lets the ledger allocate a range of ids. Raises Unavailable, or ApiError for a wrong ``count``."""
     if not 1 <= count <= IDS_MAX:
         raise ApiError(400, f"count: must be from 1 to {IDS_MAX}, not {count}", "count")
@@ -81,7 +81,7 @@ class Submitted(NamedTuple):
 
 
 async def submit(
-    node: NodeFacade, blocks: IdBlocks, messages: Sequence[Message], *, bulk: bool = False
+    node: NodeApi, blocks: IdBlocks, messages: Sequence[Message], *, bulk: bool = False
 ) -> Submitted:
     """Checks and stores tasks. Raises ApiError as the module says, or Unavailable.
 
@@ -102,7 +102,7 @@ async def submit(
     return Submitted(ids, duplicates)
 
 
-async def check_messages(node: NodeFacade, messages: Sequence[Message], *, bulk: bool = False) -> None:
+async def check_messages(node: NodeApi, messages: Sequence[Message], *, bulk: bool = False) -> None:
     """Raises ApiError unless the application has the handlers, and these take the bodies."""
     _check_handlers(node, messages, bulk)
     await _check_bodies(node, messages, bulk)
@@ -117,7 +117,7 @@ def wrong_field(at: int, bulk: bool, field: str, rule: str) -> ApiError:
 # --- checks ---------------------------------------------------------------------------------------------------
 
 
-def _check_handlers(node: NodeFacade, messages: Sequence[Message], bulk: bool) -> None:
+def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
     known = node.handlers
     if not known and not node.identity.app:
         return  # this node runs no application; the node that reads the task knows the handlers
@@ -130,7 +130,7 @@ def _check_handlers(node: NodeFacade, messages: Sequence[Message], bulk: bool) -
             raise wrong_field(at, bulk, "handler", rule)
 
 
-async def _check_bodies(node: NodeFacade, messages: Sequence[Message], bulk: bool) -> None:
+async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
     by_handler: dict[str, list[int]] = {}
     for at, message in enumerate(messages):
         if message.handler in node.handlers:
@@ -141,7 +141,7 @@ async def _check_bodies(node: NodeFacade, messages: Sequence[Message], bulk: boo
             raise wrong_field(ats[wrong[0]], bulk, "body", wrong[1])
 
 
-async def _check_ids(node: NodeFacade, messages: Sequence[Message], bulk: bool) -> None:
+async def _check_ids(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
     given = [(at, message.id) for at, message in enumerate(messages) if isinstance(message.id, int)]
     if not given:
         return
@@ -155,7 +155,7 @@ async def _check_ids(node: NodeFacade, messages: Sequence[Message], bulk: bool) 
         raise wrong_field(at, bulk, "id", rule)
 
 
-def _first_that_is(node: NodeFacade, outcome: Outcome, ids: Ids) -> TaskId | None:
+def _first_that_is(node: NodeApi, outcome: Outcome, ids: Ids) -> TaskId | None:
     at = 0
     for span in node.ledger.classify(ids):
         if span.outcome is outcome:
@@ -187,7 +187,7 @@ def _named_too_early(at: int, bulk: bool, later: TaskId) -> ApiError:
     return wrong_field(at, bulk, "after", rule)
 
 
-async def _check_after(node: NodeFacade, messages: Sequence[Message], bulk: bool) -> None:
+async def _check_after(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
     """Raises ApiError if a task would wait for one that does not exist."""
     places = {message.after: at for at, message in reversed(list(enumerate(messages))) if message.after}
     if not places:
@@ -219,7 +219,7 @@ def _missing(log: TaskLog, ids: list[TaskId]) -> TaskId | None:
 # --- ids, and the append --------------------------------------------------------------------------------------
 
 
-async def _with_ids(node: NodeFacade, blocks: IdBlocks, messages: Sequence[Message]) -> list[Message]:
+async def _with_ids(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message]) -> list[Message]:
     """Gives neighbouring ids to the tasks that have none, so that they are stored as runs; and the present time."""
     missing = sum(message.id is None for message in messages)
     next_id = await blocks.take(node, missing) if missing else 0
@@ -235,7 +235,7 @@ async def _with_ids(node: NodeFacade, blocks: IdBlocks, messages: Sequence[Messa
     return ready
 
 
-async def _in_log(node: NodeFacade, messages: Sequence[Message]) -> set[TaskId]:
+async def _in_log(node: NodeApi, messages: Sequence[Message]) -> set[TaskId]:
     """The tasks whose keys the log has already, as far as it can tell. Raises KeyConflict."""
     keyed = [message for message in messages if message.key]
     if not keyed:
@@ -245,7 +245,7 @@ async def _in_log(node: NodeFacade, messages: Sequence[Message]) -> set[TaskId]:
 
 
 def _without_known(
-    node: NodeFacade, messages: Sequence[Message], in_log: set[TaskId]
+    node: NodeApi, messages: Sequence[Message], in_log: set[TaskId]
 ) -> tuple[list[Message], int]:
     """Leaves out tasks that came twice in this call, and those that the ledger has decided.
 
@@ -273,7 +273,7 @@ def _without_known(
     return new, known
 
 
-async def _append(node: NodeFacade, messages: Sequence[Message], ids: Sequence[TaskId]) -> None:
+async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[TaskId]) -> None:
     """Stores the messages. ``ids`` are those of the whole call: the caller needs them to submit it again."""
     if not messages:
         return

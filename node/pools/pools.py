@@ -40,7 +40,7 @@ from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.slot import UNTOLD, Handed, Slot
-from oncekeeper.node.pools.supervisor import ISOLATED, Crew
+from oncekeeper.node.pools.supervisor import ISOLATED, WorkerSupervisor
 from oncekeeper.node.pools.waiting_work import Lane
 from oncekeeper.worker.frames import (
     WORK_BYTES_MAX,
@@ -101,7 +101,7 @@ class WorkerPools:
             umask=settings.umask,
             program=settings.program,
         )
-        self._crew = Crew(
+        self._supervisor = WorkerSupervisor(
             spec, settings, work_dir, incarnation, self._take_hello, self._take_reports, self._take_dead, on_event
         )  # fmt: skip
         # Validation has no effect, so a node without a lease may do it.
@@ -133,7 +133,7 @@ class WorkerPools:
         Call it on the main thread, because workers die with the thread that has started them.
         """
         try:
-            await self._crew.start(self._lease_ns)
+            await self._supervisor.start(self._lease_ns)
         except WorkerStartError:
             await self.stop()
             raise
@@ -143,21 +143,21 @@ class WorkerPools:
 
         Raises WorkerStartError, and changes nothing, if no worker can start with this code. Before ``start``, it
         only says which code to start with."""
-        await self._crew.change(code_dir)
+        await self._supervisor.change(code_dir)
 
     async def stop(self, grace_s: float = 5.0) -> None:
         """Lets workers finish their tasks, and kills them after ``grace_s``.
         When it returns, all work is reported."""
         self._stopping = True
         self.return_waiting(STOPPED)
-        await asyncio.gather(self._crew.stop(grace_s), self.pulled.stop(grace_s, STOPPED))
+        await asyncio.gather(self._supervisor.stop(grace_s), self.pulled.stop(grace_s, STOPPED))
         await asyncio.sleep(0)  # so that the reports of ``return_waiting`` are delivered
 
     def kill_all(self) -> None:
         """Kills all workers at once, because the lease has ended.
         Their running tasks are reported when the processes are gone."""
         # In this order: without a lease the reapers do not kill, and this process may be paused at any time.
-        self._crew.kill(LEASE_OVER, "fenced")
+        self._supervisor.kill(LEASE_OVER, "fenced")
         self.set_lease(0)
         self.return_waiting(LEASE_OVER)
         self.pulled.lose_all(LEASE_OVER)
@@ -166,7 +166,7 @@ class WorkerPools:
         """Lets tasks start and run until ``until_ns`` (CLOCK_BOOTTIME). Then their parents kill the workers, unless
         this is called again before. 0: no task may start, and nobody is killed for it."""
         self._lease_ns = until_ns
-        self._crew.set_lease(until_ns)
+        self._supervisor.set_lease(until_ns)
         self._wake()
 
     # --- work --------------------------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ class WorkerPools:
             )
         if size > WORK_BYTES_MAX:
             raise ValueError(f"bodies of {size} bytes exceed work_bytes_max={WORK_BYTES_MAX}: split the work")
-        doubts = self._crew.doubts.journal
+        doubts = self._supervisor.doubts.journal
         if doubts.needs(work.ids, count) > doubts.data_bytes_max:
             raise ValueError("the work does not fit the journal: split it")
         info = self.handlers.get(work.handler)
@@ -214,26 +214,28 @@ class WorkerPools:
 
     def forget_doubts(self, open_fences: Callable[[], set[int]]) -> None:
         """Deletes evidence that is not needed any more. Call it at intervals."""
-        self._crew.doubts.forget(open_fences)
+        self._supervisor.doubts.forget(open_fences)
 
     def slots(self, kind: str, is_async: bool = False) -> int:
         """Returns how many tasks can run at once."""
-        return sum(self._capacity(slot, is_async) for slot in self._crew.slots[kind] if slot.ready)
+        return sum(self._capacity(slot, is_async) for slot in self._supervisor.slots[kind] if slot.ready)
 
     def stats(self) -> PoolStats:
         workers = tuple(
             WorkerStats(slot.process.pid, slot.kind, slot.ready, slot.tasks, rss_bytes(slot.process.pid))
-            for slot in self._crew.all
+            for slot in self._supervisor.all
             if slot.process is not None
         )
         queued = {name: lane.tasks for name, lane in self._lanes.items()} | {PULLED: self.pulled.waiting}
-        return PoolStats(dict(self._stats), workers, queued, self._crew.restarts, self._crew.doubts.dropped)
+        return PoolStats(
+            dict(self._stats), workers, queued, self._supervisor.restarts, self._supervisor.doubts.dropped
+        )
 
     def at_work(self) -> AtWork:
         """Returns what the workers, and the programs that fetch tasks, have got."""
         in_time, busy_kinds = self.pulled.fetched_handlers(), set()
         overdue: dict[str, list[TaskId]] = {}
-        for slot in self._crew.all:
+        for slot in self._supervisor.all:
             for handed in slot.handed.values() if slot.kind != PULLED else ():
                 hung = [at for at in sorted(handed.timed_out) if handed.told[at] == UNTOLD]
                 if hung:
@@ -246,7 +248,7 @@ class WorkerPools:
         return AtWork(frozenset(in_time.union(*behind)), overdue)
 
     def _outbox_process(self) -> WorkerProcess | None:
-        ready = (slot.process for slot in self._crew.slots["io"] if slot.ready)
+        ready = (slot.process for slot in self._supervisor.slots["io"] if slot.ready)
         return None if self._settings.program else next(ready, None)
 
     # --- dispatch ----------------------------------------------------------------------------------------------
@@ -259,7 +261,7 @@ class WorkerPools:
         if work.computes:
             if self._has_computing():
                 return self._lanes[COMPUTING]
-            self._crew.add(COMPUTING)  # until it is ready, the I/O workers run such tasks
+            self._supervisor.add(COMPUTING)  # until it is ready, the I/O workers run such tasks
         # Checks run on threads, because they mostly wait for databases.
         # CPU handlers do so if there are no CPU workers.
         is_on_threads = work.mode is not Mode.RUN or (info.kind == "cpu" and self._settings.cpu_workers == 0)
@@ -269,7 +271,7 @@ class WorkerPools:
 
     def _has_computing(self) -> bool:
         """Whether a process for handlers that compute is ready."""
-        return any(slot.ready for slot in self._crew.slots[COMPUTING])
+        return any(slot.ready for slot in self._supervisor.slots[COMPUTING])
 
     def _wake(self) -> None:
         if not self._dispatching and any(self._lanes.values()):
@@ -295,15 +297,15 @@ class WorkerPools:
                 work, info = lane.first()
                 slot = self._choose(lane, work, info)
                 if slot is None:
-                    self._crew.add(lane.kind)
+                    self._supervisor.add(lane.kind)
                 if slot is None or not self._hand_over(slot, work, info):
                     break  # the next report, hello or release wakes the dispatch again
                 lane.pop(self._run_us(work.handler))
-                self._crew.watch()
+                self._supervisor.watch()
 
     def _choose(self, lane: Lane, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
-        ready = [slot for slot in self._crew.slots[lane.kind] if slot.ready]
+        ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready]
         if not ready:
             return None
         is_async = lane is self._lanes["async"]
@@ -344,7 +346,7 @@ class WorkerPools:
         return True
 
     def _hand_to_programs(self, work: Work, info: HandlerInfo) -> Handed | None:
-        return self._note(self._crew.slots[PULLED][0], work, info)
+        return self._note(self._supervisor.slots[PULLED][0], work, info)
 
     def _note(self, slot: Slot, work: Work, info: HandlerInfo) -> Handed | None:
         """Writes a Work to the slot's journal. Returns None if there is no room."""
@@ -366,7 +368,7 @@ class WorkerPools:
         if kind != COMPUTING:
             return self.slots(kind)
         # Also for processes that are started on demand.
-        started = sum(slot.ready for slot in self._crew.slots[kind])
+        started = sum(slot.ready for slot in self._supervisor.slots[kind])
         return self.slots(kind) + max(0, self._settings.cpu_workers - started) + COMPUTING_AHEAD
 
     def _run_us(self, handler: str) -> float:
@@ -392,17 +394,17 @@ class WorkerPools:
         for lane in self._lanes.values():
             if (work := lane.remove(task_id)) is not None:
                 self._return(work, Ended.NOT_STARTED, "a task in it was cancelled")
-        for slot in self._crew.all:
+        for slot in self._supervisor.all:
             for handed in slot.handed.values():
                 ids = handed.work.ids
                 if handed.work.mode is Mode.RUN and task_id in ids:
                     handed.stopped.add(list(ids).index(task_id))
-                    self._crew.look_soon()
+                    self._supervisor.look_soon()
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns how far a running task is, if it has told."""
         text = id_text(task_id)
-        told = (handed.progress.get(text) for slot in self._crew.all for handed in slot.handed.values())
+        told = (handed.progress.get(text) for slot in self._supervisor.all for handed in slot.handed.values())
         return next((progress for progress in told if progress is not None), None)
 
     def _take_reports(self, slot: Slot, message: Told) -> None:
@@ -449,7 +451,7 @@ class WorkerPools:
 
     def _take_pulled(self, handed: Handed | None, report: Report) -> None:
         if handed is not None:
-            self._take(self._crew.slots[PULLED][0], handed, report)
+            self._take(self._supervisor.slots[PULLED][0], handed, report)
         if not self._of_programs:  # a program answers for many tasks at once: tell of them together
             asyncio.get_running_loop().call_soon(self._tell_pulled)
         self._of_programs.append(report)
@@ -480,7 +482,7 @@ class WorkerPools:
             if part.ended is not Ended.NOT_STARTED:
                 ran += part.count
             if part.ended in (Ended.CRASHED, Ended.TIMED_OUT):
-                self._crew.doubts.keep(handed, part)
+                self._supervisor.doubts.keep(handed, part)
             if part.ended is Ended.NOT_STARTED or handed.work.mode is not Mode.RUN:
                 # Without a record the evidence is "never handed over". That is as good as "not started".
                 self.release(report.number, part.at, part.count)

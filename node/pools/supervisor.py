@@ -50,7 +50,7 @@ WARM = {ISOLATED: 1, COMPUTING: 1, APART: 0}  # how many of those stay
 
 
 @define(eq=False, slots=False)
-class Crew:
+class WorkerSupervisor:
     """``on_reports`` gets the reports of live workers; ``on_dead`` gets those that are made
     from a dead worker's marks."""
 

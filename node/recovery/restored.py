@@ -46,7 +46,7 @@ from oncekeeper.log.reach import Reach, line_of
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.effects.proposer import Proposer
-from oncekeeper.node.effects.retry import PatientLog
+from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.ports import RestoreNotePart
 from oncekeeper.node.session.generation import (
@@ -130,7 +130,7 @@ class Recovery:
     note: RestoreNotePart
     config: NodeConfig
     ledger: Ledger
-    log: PatientLog
+    log: RetryingLog
     proposer: Proposer
     incarnation: int
     """The incarnation for the claims of the recovery. This node does nothing else under it."""

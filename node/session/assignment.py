@@ -18,7 +18,7 @@ from attrs import define, field
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.effects.retry import DISK_RETRY_MS
+from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 
 # Not at run time: the in-memory cluster for users' tests needs only owned_by(), and these load all of Raft.
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ at the same moment. Otherwise a partition could have no owner until the last nod
 
 
 @define(eq=False, slots=False)
-class Assigning:
+class Assignment:
     """Tells the coordinator which partitions it owns, each time that this may have changed."""
 
     _config: NodeConfig

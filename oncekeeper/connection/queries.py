@@ -40,7 +40,7 @@ _STOP_S = 10.0  # a node waits for the end of the task, and may have to ask anot
 _log = logging.getLogger("oncekeeper.client")
 
 
-class TaskQuestions:
+class TaskQueries:
     """``Client`` inherits this, and sends the requests."""
 
     _timeout_s: float

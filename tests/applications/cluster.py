@@ -43,7 +43,7 @@ if "oncekeeper.node" in sys.orig_argv:
     ledger.Ledger.__init__.__defaults__ = (short, *ledger.Ledger.__init__.__defaults__[1:])
     state.LedgerState.FORGET_STEP_MS = 1000
     # The leader's passes must keep up with that.
-    for name, job in (("delay_cleaner", "Leftovers"), ("memory_renewer", "MemoryRenewer")):
+    for name, job in (("delay_cleaner", "DelayCleaner"), ("memory_renewer", "MemoryRenewer")):
         if find_spec(name := "oncekeeper.node.leader." + name):
             module = import_module(name)
             module.FIRST_MS = module.PASS_MS = 1000

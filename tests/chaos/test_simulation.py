@@ -20,7 +20,7 @@ from oncekeeper.chaos.simulation.runner import find_plant, run_one
 from oncekeeper.chaos.simulation.simulated_cluster import run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, Options
 from oncekeeper.cli.program import run
-from oncekeeper.node.effects.performer import Performing
+from oncekeeper.node.effects.performer import Performer
 
 ROOT = Path(__file__).resolve().parents[2]
 SEARCHED = 200
@@ -153,11 +153,11 @@ def spinning():
         while True:
             pass
 
-    before, Performing._tick = Performing._tick, spin
+    before, Performer._tick = Performer._tick, spin
     try:
         yield
     finally:
-        Performing._tick = before
+        Performer._tick = before
 
 
 def test_a_step_that_never_ends_is_ended_and_told():

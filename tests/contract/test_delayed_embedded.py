@@ -21,7 +21,7 @@ from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import Fetched, Undecodable, Unsent
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.effects.delay_store import OpenRows
+from oncekeeper.node.effects.delay_effects import OpenRows
 from tests.support.key_files import ONE, TWO, key_ring
 
 ROOT = Path(__file__).parents[2]

@@ -28,7 +28,7 @@ from oncekeeper.node.history.model import (
 from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.shipper import Shipper, ShipperConfig
 from oncekeeper.node.history.sqlite import RUN_MAX
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.worker.causes import Cause
 from tests.support.key_files import ONE, TWO, write_keys
 from tests.support.postgres import running_postgres
@@ -64,7 +64,7 @@ class History:
         self.place, _, encrypted = place.partition(", ")
         source = Source("file", str(write_keys(path.with_suffix(".keys"), ONE))) if encrypted else None
         ring = SealingRing(source) if source else NO_KEYS
-        self.records = Records(path, clock_ms=lambda: 10_000, ring=ring)
+        self.records = HistoryStore(path, clock_ms=lambda: 10_000, ring=ring)
         self.url = f"postgresql://postgres@127.0.0.1:{port}/postgres?schema=suite_{next(schemas)}"
         self.task = ShipperConfig(self.url, CLUSTER, "n1", str(path), 0, source)
         self.database = HistoryDatabase(self.url, CLUSTER, ring)
@@ -232,7 +232,7 @@ def test_without_the_key_lists_say_so_and_results_are_refused(place: str, port: 
     )
     write_keys(tmp_path / "history.keys", TWO)
     other = SealingRing(Source("file", str(tmp_path / "history.keys")))
-    reader: Reader = Records(tmp_path / "history.db", ring=other)
+    reader: Reader = HistoryStore(tmp_path / "history.db", ring=other)
     if place == "postgres":
         reader = HistoryDatabase(history.url, CLUSTER, other)
     found = reader.search(TaskFilter(), 10).attempts
@@ -260,7 +260,7 @@ def test_the_copy_in_postgresql_waits_for_a_missing_key_and_goes_on_if_nobody_ha
     history.add(attempt(run(1), results=(b"7",)))
     lost = id_of_key(bytes.fromhex(ONE))
     ring = copy(TWO, f"lost {lost}")
-    with closing(Records(tmp_path / "history.db", ring=ring)) as records:
+    with closing(HistoryStore(tmp_path / "history.db", ring=ring)) as records:
         for reader in (records, HistoryDatabase(history.url, CLUSTER, ring)):
             failed, done = reader.attempts(1)
             why = f"cannot be decrypted: it was encrypted with key {lost}, which is lost"

@@ -25,7 +25,7 @@ from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAwa
 from oncekeeper.node.history.postgres import HistoryDatabase, open_history
 from oncekeeper.node.history.postgres_copy import DAY_MS, drop_partitions, make_partitions
 from oncekeeper.node.history.shipper import Shipper, ShipperConfig
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 from tests.support.postgres import not_as_guest, running_postgres
 
 CLUSTER = "c" * 32
@@ -58,12 +58,12 @@ def server(port: int, query: str, *values: Any, user: str = "postgres") -> list[
 
 def record(task: ShipperConfig, ids: range, at_ms: int = NOW_MS) -> None:
     """Writes rows for each id to the file, in a life of its own."""
-    records = Records(Path(task.path), clock_ms=lambda: NOW_MS)
+    records = HistoryStore(Path(task.path), clock_ms=lambda: NOW_MS)
     add(records, ids, at_ms)
     assert records.close() == 0
 
 
-def add(records: Records, ids: range, at_ms: int = NOW_MS) -> None:
+def add(records: HistoryStore, ids: range, at_ms: int = NOW_MS) -> None:
     times = (at_ms, at_ms, at_ms)
     for number in ids:
         where = Ids(((number, 1),))
@@ -140,7 +140,7 @@ def test_an_old_copy_of_the_file_that_was_put_back_loses_no_new_rows(
 
 
 def test_two_shippers_of_one_file_copy_no_row_twice(task: ShipperConfig, port: int, schema: str) -> None:
-    with closing(Records(Path(task.path), clock_ms=lambda: NOW_MS)) as records:
+    with closing(HistoryStore(Path(task.path), clock_ms=lambda: NOW_MS)) as records:
         add(records, range(1, 3))
         with closing(Shipper(task)) as late:
             list(late.copy())
@@ -345,7 +345,7 @@ async def test_readers_do_not_wait_for_a_server_that_hangs(
 
 def test_a_recovery_learns_which_tasks_have_finished_and_when(task: ShipperConfig) -> None:
     done, failed, other = (bytes([number]) * 16 for number in range(3))
-    records = Records(Path(task.path), clock_ms=lambda: NOW_MS)
+    records = HistoryStore(Path(task.path), clock_ms=lambda: NOW_MS)
     for ids, ending in (
         (Ids(((1, 4000),), (done, other)), Ending.DONE),
         (Ids(((4001, 1),), (failed,)), Ending.RETRY),

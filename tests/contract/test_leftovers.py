@@ -12,7 +12,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral, Delayed
 from oncekeeper.log.port import Fetched, Unsent
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.leader.delay_cleaner import Leftovers
+from oncekeeper.node.leader.delay_cleaner import DelayCleaner
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -42,7 +42,7 @@ class Book:
 
 
 class Direct:
-    """A PatientLog without threads."""
+    """A RetryingLog without threads."""
 
     def __init__(self, log: object) -> None:
         self.log: Any = log
@@ -71,7 +71,7 @@ def sweep(
         catch_up()
         return True
 
-    leftovers = Leftovers(book.ledger, Direct(log), is_leader, barrier, step_ms=0)  # type: ignore[arg-type]
+    leftovers = DelayCleaner(book.ledger, Direct(log), is_leader, barrier, step_ms=0)  # type: ignore[arg-type]
     return asyncio.run(leftovers.sweep()), leftovers.dropped
 
 

@@ -16,7 +16,7 @@ import uvloop
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
-from oncekeeper.node.pools.supervisor import Crew
+from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.output import Line
 from oncekeeper.worker.reaper import LIFE_AT
@@ -327,7 +327,7 @@ async def test_a_node_kills_before_it_withdraws_the_lease(
     seen: list[set[int]] = []
     async with bench(tmp_path / "work") as it:
         with monkeypatch.context() as patch:
-            patch.setattr(Crew, "kill", lambda *_: seen.append(leases()))
+            patch.setattr(WorkerSupervisor, "kill", lambda *_: seen.append(leases()))
             it.pools.kill_all()
         seen.append(leases())
     assert seen == [{LEASE_FOR_EVER}, {0}]

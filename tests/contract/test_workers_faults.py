@@ -282,7 +282,7 @@ async def test_a_worker_that_eats_memory_is_killed_by_its_size(tmp_path: Path) -
 
 async def test_evidence_of_doubts_is_forgotten_once_the_ledger_has_closed_them(tmp_path: Path) -> None:
     async with bench(tmp_path, cpu_workers=0) as it:
-        doubts = it.pools._crew.doubts
+        doubts = it.pools._supervisor.doubts
         number = it.submit("bad.checked", [body(answer="")])
         await it.ends(number, 1)
         handed = it.pools._handed[number]

@@ -102,7 +102,7 @@ async def test_a_handler_can_print_when_its_node_reads_no_more_as_in_the_moment_
     tmp_path: Path,
 ) -> None:
     async with bench(tmp_path, app=APP) as it:
-        process = it.pools._crew.slots["io"][0].process
+        process = it.pools._supervisor.slots["io"][0].process
         assert process is not None
         await until(lambda: process._output, "the node reads")
         assert process._output is not None

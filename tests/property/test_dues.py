@@ -18,7 +18,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import due_queue as dues
-from oncekeeper.node.coordinator.due_queue import Dues, DueSettings, EnqueueDue, FetchDue, LoadDue
+from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings, EnqueueDue, FetchDue, LoadDue
 
 START_MS = 1_800_000_000_000
 SETTINGS = DueSettings(horizon_ms=100, rows_max=6, fetch_max=8)
@@ -29,7 +29,7 @@ class Play:
         self.draw = random.Random(seed)
         self.wall_ms = self.latest_ms = START_MS
         self.log = MemoryLog(3, lambda: self.wall_ms)
-        self.dues = Dues(SETTINGS, self.wall_ms)
+        self.dues = DueQueue(SETTINGS, self.wall_ms)
         self.epochs = {0: 1, 1: 1, 2: 1}
         self.dues.assign(self.epochs)
         self.answers: list[Callable[[], None]] = []
@@ -199,7 +199,7 @@ def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
 
 
 def test_tasks_in_hand_are_not_fetched_again_when_the_rest_of_their_row_is_loaded() -> None:
-    it, row = Dues(dues.DueSettings(), 1_000), Delayed(1_000, 0, 0, 10)
+    it, row = DueQueue(dues.DueSettings(), 1_000), Delayed(1_000, 0, 0, 10)
     it.assign({0: 1})
     it.resumed([row])
     (fetch,) = (each for each in it.look(1_000, 50) if isinstance(each, FetchDue))
@@ -214,23 +214,23 @@ def _holds_nothing(self: object, row: Delayed) -> bool:
     return False
 
 
-def _forgets_what_is_cut(self: Dues, load: LoadDue, rows: list[Delayed]) -> None:
+def _forgets_what_is_cut(self: DueQueue, load: LoadDue, rows: list[Delayed]) -> None:
     _LOADED(self, LoadDue(load.partition, load.epoch, load.until_ms, load.after, 10**6), rows)
 
 
-def _early(self: Dues, wall_ms: int, room: int) -> list[dues.Effect]:
+def _early(self: DueQueue, wall_ms: int, room: int) -> list[dues.Effect]:
     return _LOOK(self, wall_ms + 7, room)
 
 
-_LOADED, _LOOK = Dues.loaded, Dues.look
+_LOADED, _LOOK = DueQueue.loaded, DueQueue.look
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
         (dues._Known, "holds", _holds_nothing),
-        (Dues, "loaded", _forgets_what_is_cut),
-        (Dues, "look", _early),
+        (DueQueue, "loaded", _forgets_what_is_cut),
+        (DueQueue, "look", _early),
     ],
 )
 def test_a_planted_bug_is_seen(

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.node.coordinator import timing_wheel as wheels
-from oncekeeper.node.coordinator.timing_wheel import DUE_MS_MAX, Wheel
+from oncekeeper.node.coordinator.timing_wheel import DUE_MS_MAX, TimingWheel
 
 START_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
@@ -43,7 +43,7 @@ class Naive:
         return min((due for due, _ in self.items.values()), default=None)
 
 
-def agree(wheel: Wheel[int], naive: Naive) -> None:
+def agree(wheel: TimingWheel[int], naive: Naive) -> None:
     assert len(wheel) == len(naive.items)
     first, shown = naive.first_ms(), wheel.next_due_ms()
     if first is None or shown is None:
@@ -70,7 +70,7 @@ STEPS = st.lists(
 
 
 def play(steps: list[tuple[str, int, int]], start_ms: int = START_MS) -> None:
-    wheel, naive = Wheel[int](start_ms), Naive()
+    wheel, naive = TimingWheel[int](start_ms), Naive()
     now_ms = start_ms
     for what, number, item in steps:
         if what == "insert":
@@ -112,7 +112,7 @@ def test_it_fires_what_a_heap_would_fire_whatever_the_clock_does(
 def test_what_is_due_comes_in_due_order_and_in_the_order_of_insertion_within_a_millisecond(
     timers: list[tuple[int, bool]], moves: list[int]
 ) -> None:
-    wheel, naive = Wheel[int](START_MS), Naive()
+    wheel, naive = TimingWheel[int](START_MS), Naive()
     for item, (delay_ms, cancelled) in enumerate(timers):
         wheel.insert(START_MS + delay_ms, item)
         naive.insert(START_MS + delay_ms, item)
@@ -127,7 +127,7 @@ def test_what_is_due_comes_in_due_order_and_in_the_order_of_insertion_within_a_m
 
 def test_a_hundred_thousand_timers_fire_as_a_heap_says() -> None:
     draw = random.Random(7)
-    wheel, naive = Wheel[int](START_MS), Naive()
+    wheel, naive = TimingWheel[int](START_MS), Naive()
     timers = [(START_MS + draw.randrange(60_000), item) for item in range(100_000)]
     for due_ms, item in timers:
         wheel.insert(due_ms, item)
@@ -143,24 +143,24 @@ def test_a_hundred_thousand_timers_fire_as_a_heap_says() -> None:
 
 
 def test_a_jump_of_an_hour_over_empty_time_looks_at_no_slot_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    wheel = Wheel[str](START_MS)
+    wheel = TimingWheel[str](START_MS)
     wheel.insert(START_MS + HOUR_MS, "far")
     looks = 0
-    real = Wheel._first_slot
+    real = TimingWheel._first_slot
 
-    def counted(self: Wheel[str]) -> tuple[int, int, int] | None:
+    def counted(self: TimingWheel[str]) -> tuple[int, int, int] | None:
         nonlocal looks
         looks += 1
         return real(self)
 
-    monkeypatch.setattr(Wheel, "_first_slot", counted)
+    monkeypatch.setattr(TimingWheel, "_first_slot", counted)
     assert wheel.advance(START_MS + HOUR_MS - 1) == []
     assert wheel.advance(START_MS + HOUR_MS) == ["far"]
     assert looks <= 2 * 8 + 2
 
 
 def test_cancelling_what_a_jump_set_aside_leaves_no_heap_behind() -> None:
-    wheel = Wheel[int](START_MS)
+    wheel = TimingWheel[int](START_MS)
     for item in range(10_000):
         wheel.insert(START_MS - 1, item)
         wheel.cancel(item)
@@ -170,7 +170,7 @@ def test_cancelling_what_a_jump_set_aside_leaves_no_heap_behind() -> None:
 
 @pytest.mark.parametrize("time_ms", [-1, DUE_MS_MAX + 1])
 def test_times_that_it_cannot_hold_are_refused(time_ms: int) -> None:
-    wheel = Wheel[int](START_MS)
+    wheel = TimingWheel[int](START_MS)
     with pytest.raises(ValueError, match="must be from 0 to"):
         wheel.insert(time_ms, 1)
     assert len(wheel) == 0
@@ -179,7 +179,7 @@ def test_times_that_it_cannot_hold_are_refused(time_ms: int) -> None:
 # --- the comparison itself ------------------------------------------------------------------------------------
 
 
-def _early(self: Wheel[int], level: int, index: int, start_ms: int, fired: list[int]) -> None:
+def _early(self: TimingWheel[int], level: int, index: int, start_ms: int, fired: list[int]) -> None:
     """Fires a whole slot of a higher level when it begins."""
     slot = self._slots[index] or {}
     self._vacate(level, index)
@@ -189,17 +189,17 @@ def _early(self: Wheel[int], level: int, index: int, start_ms: int, fired: list[
     fired.extend(slot)
 
 
-def _forgets_the_heap(self: Wheel[int], due_ms: int, item: int) -> None:
+def _forgets_the_heap(self: TimingWheel[int], due_ms: int, item: int) -> None:
     """Takes what is behind the wheel's time for due at once."""
     _PLACE(self, max(due_ms, self._at + 1), item)
 
 
-_PLACE = Wheel._place
+_PLACE = TimingWheel._place
 
 
 @pytest.mark.parametrize(("name", "bug"), [("_empty", _early), ("_place", _forgets_the_heap)])
 def test_a_planted_bug_is_seen(name: str, bug: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wheels.Wheel, name, bug)
+    monkeypatch.setattr(wheels.TimingWheel, name, bug)
     steps = [("insert", 100, 1), ("clock", 65, 0), ("clock", -HOUR_MS, 0), ("insert", 10, 2), ("clock", 5, 0)]
     with pytest.raises((AssertionError, RuntimeError)):
         play([*steps, ("clock", HOUR_MS, 0)])

@@ -266,7 +266,7 @@ class FakeNode:
                 for item in items:
                     end = item.end
                 self._events.append(m.WasRead(partition, epoch, tuple(items), end, not items))
-            case m.StoreAside(ticket, tasks):
+            case m.Park(ticket, tasks):
                 self.world.log.park(tasks)
                 self._events.append(m.AsideStored(ticket))
             case m.Confirm(ticket):

@@ -34,7 +34,7 @@ from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.cluster.config import Address
 from oncekeeper.node.history.model import TaskOutput, recorded
 from oncekeeper.node.history.postgres import HistoryDatabase
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.pools.events import HandlerStats
@@ -91,13 +91,13 @@ class FakeDeploys:
 
 
 class FakeNode:
-    """NodeFacade. What a test wants to be otherwise, it sets."""
+    """NodeApi. What a test wants to be otherwise, it sets."""
 
     def __init__(self, directory: Path, name: str = "n1", ledger: Ledger | None = None) -> None:
         self.name = name
         self.ledger = ledger or Ledger(1)
         self.log = MemoryLog(PARTITIONS, clock_ms=lambda: NOW_MS)
-        self.records = Records(directory / f"{name}.db", clock_ms=lambda: NOW_MS)
+        self.records = HistoryStore(directory / f"{name}.db", clock_ms=lambda: NOW_MS)
         self.history: HistoryDatabase | None = None
         self.ring: KeyRing = NO_KEYS
         self.handlers: Mapping[str, HandlerInfo] = {"shop.charge": handler("shop.charge")}

@@ -11,7 +11,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.leader.schedule_firer import ScheduleDriver, firing_id
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer, firing_id
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Answer, Command, Proposal, PutSchedule, Rejected, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -77,7 +77,7 @@ class Leader:
         self.notes: dict[str, str] = {}
         self.spawned: list[asyncio.Task[None]] = []
         world.leaders += 1
-        self.driver = ScheduleDriver(
+        self.driver = ScheduleFirer(
             world.ledger,
             node=f"n{world.leaders}",
             late_ms=late_ms,

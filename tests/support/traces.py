@@ -29,7 +29,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import duration_ms
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.leader.schedule_firer import ScheduleDriver
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.operations.cancel_and_retry import _park
 from oncekeeper.node.operations.delayed_tasks import stored_places
@@ -86,7 +86,7 @@ class Story(World):
         self._names: dict[TaskId, str] = {}
         self._fences: dict[int, int] = {}
         self._sessions: dict[int, str] = {}
-        self.schedules = ScheduleDriver(
+        self.schedules = ScheduleFirer(
             self.ledger,
             node="n1",
             late_ms=30_000,

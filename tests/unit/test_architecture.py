@@ -69,9 +69,7 @@ SHARED_NAMES = {
     "Submitted",
     "Suspect",
     "Suspected",
-    "TaskLog",
     "Testified",
-    "Witness",
     "WorkerProcess",
 }
 """Public classes of different files that still have the same name. Rename one of the two, and delete the entry."""

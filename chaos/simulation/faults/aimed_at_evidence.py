@@ -183,14 +183,14 @@ class AimedAtEvidence(Strikes):
         had run after the backup."""
         world, draw = self.world, self.random
         now_ms = min(clock.wall_ms() for clock in world.clocks.values())
-        first = world.witness.last_id + 1
+        first = world.judge.last_id + 1
         world.restored_ms, world.lost_ids = now_ms, range(first, first + 5000)
-        for task_id, submitted in world.witness.history.submitted.items():
-            waits = submitted.acknowledged and task_id not in world.witness.lives
-            is_due = world.witness.expected_starts.latest_ms(task_id) < now_ms
+        for task_id, submitted in world.judge.history.submitted.items():
+            waits = submitted.acknowledged and task_id not in world.judge.lives
+            is_due = world.judge.expected_starts.latest_ms(task_id) < now_ms
             # Leave out tasks that were submitted just before. Here the nodes' clocks differ by milliseconds, but
             # real nodes that share a directory have the same clock.
-            is_older = submitted.t_ns < world.witness.t_ns - 50_000_000
+            is_older = submitted.t_ns < world.judge.t_ns - 50_000_000
             if (
                 waits
                 and is_due
@@ -200,4 +200,4 @@ class AimedAtEvidence(Strikes):
             ):
                 world.ran_in_lost_time.add(task_id)
                 world.effects[task_id] += 1
-                world.witness.reached.add("ran in the lost time")
+                world.judge.reached.add("ran in the lost time")

@@ -15,7 +15,7 @@ from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.process import Process
 from oncekeeper.chaos.simulation.world import LONG_PAUSE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger.commands import AllocateIds, Rejected
 from oncekeeper.worker.messages import Work
 
@@ -279,16 +279,16 @@ class Aimed(Strikes):
         process = self._process(name)
         if process is None or process.service is None:
             return
-        node, witness = RunningNode(process.service), self.world.witness
+        node, judge = LocalNodeApi(process.service), self.world.judge
 
         async def ask() -> None:
             try:
                 (answer,) = await node.propose((AllocateIds(1),), 5_000)
             except (Unavailable, OutcomeUnknown):
                 return  # allowed: the node reports it, and a person can ask again
-            witness.reached.add("crowd is answered")
+            judge.reached.add("crowd is answered")
             if isinstance(answer, Rejected):
-                witness.violated(3, f"{name} refuses a request that is right: {answer.reason}")
+                judge.violated(3, f"{name} refuses a request that is right: {answer.reason}")
 
         def begin() -> None:
             for _ in range(CROWD):

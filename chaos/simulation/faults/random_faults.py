@@ -106,17 +106,17 @@ class Faults(Aimed, AimedAtEvidence, AimedAtTimes):
 
     def _strike(self, name: str, until: float) -> None:
         world = self.world
-        world.witness.reached.add(f"fault: {name}")
-        world.witness.note("driver", "FAULT", None, f"{name} until {until:.3f}")
-        world.witness.history.faults.append(h.Fault(world.witness.t_ns, "FAULT", name))
+        world.judge.reached.add(f"fault: {name}")
+        world.judge.note("driver", "FAULT", None, f"{name} until {until:.3f}")
+        world.judge.history.faults.append(h.Fault(world.judge.t_ns, "FAULT", name))
         healer = self._kinds[name][1](until)
         world.scheduler.at(until, world.driver, self._heal, name, healer)
 
     def _heal(self, name: str, healer: Healer | None) -> None:
         if healer is not None:
             healer()
-        self.world.witness.note("driver", "HEAL", None, name)
-        self.world.witness.history.faults.append(h.Fault(self.world.witness.t_ns, "HEAL", name))
+        self.world.judge.note("driver", "HEAL", None, name)
+        self.world.judge.history.faults.append(h.Fault(self.world.judge.t_ns, "HEAL", name))
 
     def _heal_all(self) -> None:
         world = self.world
@@ -129,7 +129,7 @@ class Faults(Aimed, AimedAtEvidence, AimedAtTimes):
             machine.workers_hang_until = 0.0
         for name in world.names:
             self.nodes.start(name)
-        world.witness.note("driver", "HEALED")
+        world.judge.note("driver", "HEALED")
 
     # --- processes --------------------------------------------------------------------------------------------
 

@@ -62,7 +62,7 @@ class _Writer:
         result = act(*args)
         if world.kill_after_write == name:
             world.kill_after_write = ""
-            world.witness.note(process.name, "KILL", None, f"after its {name}")
+            world.judge.note(process.name, "KILL", None, f"after its {name}")
             process.die()
             raise Killed
         return result
@@ -75,7 +75,7 @@ class _Writer:
         return self.write("append_to", lambda: world.seen_appended(lambda: log.append_to(batches)))
 
     def commit(self, positions: Any) -> None:
-        self.world.witness.committing(self.process.name, dict(positions))
+        self.world.judge.committing(self.process.name, dict(positions))
         self.write("commit", self._log.commit, positions)
 
     def park(self, tasks: Any) -> None:
@@ -107,7 +107,7 @@ class _DelayWriter:
         return self._writer.write("move", self._store.move, places, due_ms, was_ms)
 
     def drop(self, places: Any) -> Any:
-        self._writer.world.witness.dropping(self._writer.process.name, places)
+        self._writer.world.judge.dropping(self._writer.process.name, places)
         return self._writer.write("drop", self._store.drop, places)
 
     def enqueue(self, rows: Any) -> Any:

@@ -26,12 +26,12 @@ class SimulatedNodes:
             return
         self._lives += 1
         process = self.processes[name] = Process(self.machines[name], self._lives, self._process_ended)
-        self._world.witness.note(name, "BOOT", None, f"life {self._lives}")
+        self._world.judge.note(name, "BOOT", None, f"life {self._lives}")
         process.start()
 
     def power_off(self, name: str, loss: Loss = Loss.RANDOM) -> None:
         process = self.processes.get(name)
-        self._world.witness.note(name, "POWER", None, f"lost; of what was unsynced: {loss.value}")
+        self._world.judge.note(name, "POWER", None, f"lost; of what was unsynced: {loss.value}")
         if process is not None and process.alive:
             process.die(power=True)
         self.machines[name].power_lost(loss)

@@ -9,7 +9,7 @@ import msgspec
 
 from oncekeeper.chaos.simulation.world import NodeLife, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.reschedule import forget_fetched
 
 
@@ -57,8 +57,8 @@ async def _route(peer: NodeLife, path: str, body: Any) -> PeerAnswer:
     if path == "/v1/handlers":
         return PeerAnswer(200, {"handlers": [{"name": name} for name in peer.service.pools.handlers]})
     if path == "/v1/members/list":
-        index, members = RunningNode(peer.service).heard_members
+        index, members = LocalNodeApi(peer.service).heard_members
         return PeerAnswer(200, {"index": index, "members": msgspec.to_builtins(members)})
     assert path == "/v1/delays/changed", path
-    clear = await forget_fetched(RunningNode(peer.service), frozenset(body["partitions"]))
+    clear = await forget_fetched(LocalNodeApi(peer.service), frozenset(body["partitions"]))
     return PeerAnswer(200, {"clear": clear})

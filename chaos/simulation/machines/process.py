@@ -1,4 +1,4 @@
-"""One process of a node, from its start to its death. It runs the real Service with simulated parts, on an event
+"""One process of a node, from its start to its death. It runs the real Node with simulated parts, on an event
 loop of its own."""
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from oncekeeper.chaos.simulation.machines.workers import SimulatedEvidence
 from oncekeeper.chaos.simulation.run_record import error_text
 from oncekeeper.chaos.simulation.world import World
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.chaos_hooks import NoWitness
+from oncekeeper.node.chaos_hooks import NoRecorder
 from oncekeeper.node.cluster.config import NodeConfig, PeerAddress
 from oncekeeper.node.cluster.locks import Locked
 from oncekeeper.node.cluster.roster import Roster, members_of
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
-from oncekeeper.node.leader.schedule_firer import ScheduleDriver
-from oncekeeper.node.node import Service
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
+from oncekeeper.node.node import Node
 from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Parts
@@ -112,14 +112,14 @@ class Process:
             machine.clock,
             10 * machine.number + life % 10,
             machine.name,
-            world.witness.callback_raised,
+            world.judge.callback_raised,
         )
         self.loop.machine = machine
         self.loop.process = self
         self.loop.on_killed = self.die
         self.transport: SimulatedTransport | None = None
         self.on_wake: Callable[[frozenset[int] | None], None] | None = None
-        self.service: Service | None = None
+        self.service: Node | None = None
         self.files_left = 0
         """If above 0: after how many more file operations the process dies."""
         self._on_end = on_end
@@ -137,39 +137,39 @@ class Process:
 
     async def _run(self) -> None:
         try:
-            service = self.service = Service(build_parts(self))
+            service = self.service = Node(build_parts(self))
             watch_schedules(self, service.schedules)
             code = await service.run(NoHttp())
         except Exception as error:  # noqa: BLE001  # the process ends with a traceback, and is started again
             code = 1
-            self.world.witness.note(self.name, "EXIT", None, f"{type(error).__name__}: {error}")
+            self.world.judge.note(self.name, "EXIT", None, f"{type(error).__name__}: {error}")
             if not isinstance(error, JournalFailed | OSError):
                 text = f"{self.name} does not start: {type(error).__name__}: {error}"
-                self.world.witness.violated(13, text)
-        self.world.witness.note(self.name, "EXIT", None, f"code {code}")
+                self.world.judge.violated(13, text)
+        self.world.judge.note(self.name, "EXIT", None, f"code {code}")
         if code == EXIT_BAD_CONFIG and self.name in self.world.names:
             self.world.names.remove(self.name)  # it was removed, and its supervisor leaves it down
         self.die()
 
     def replica_failed(self, error: BaseException) -> None:
         """Called when a replica has stopped because of an error. Only a failing disk may cause that."""
-        witness = self.world.witness
-        witness.note(self.name, "FATAL", None, f"{type(error).__name__}: {error}")
+        judge = self.world.judge
+        judge.note(self.name, "FATAL", None, f"{type(error).__name__}: {error}")
         self.world.happened("replica failed", self)
         if not isinstance(error, JournalFailed | OSError):
-            witness.violated(11, f"the replica of {self.name} stopped: {type(error).__name__}: {error}")
+            judge.violated(11, f"the replica of {self.name} stopped: {type(error).__name__}: {error}")
 
     def service_failed(self, error: BaseException) -> None:
         """Called when a node has stopped because of an error. After a disk failure it must end soon. Any other
         cause is a violation."""
         self.world.scheduler.after(GONE_S, self.world.driver, self._must_be_gone)
         if not isinstance(error, JournalFailed | OSError | WorkerStartError | OldCopy):
-            self.world.witness.violated(13, f"{self.name} stops: {error_text(error)}")
+            self.world.judge.violated(13, f"{self.name} stops: {error_text(error)}")
 
     def _must_be_gone(self) -> None:
         held_until = max(self.loop.held_until, self.machine.workers_hang_until)
         if self.alive and held_until < self.world.scheduler.now - GONE_S:
-            self.world.witness.violated(13, f"{self.name} lingers for {GONE_S} s after it had failed")
+            self.world.judge.violated(13, f"{self.name} lingers for {GONE_S} s after it had failed")
 
     def die(self, power: bool = False) -> None:
         """Kills the process at once. The kernel closes its connections."""
@@ -189,7 +189,7 @@ class Process:
         if self.files_left:
             self.files_left -= 1
             if not self.files_left:
-                self.world.witness.note(self.name, "KILL", None, f"at {operation}")
+                self.world.judge.note(self.name, "KILL", None, f"at {operation}")
                 self.die()
                 raise Killed
         stall = self.world.stalls.get(self.name)
@@ -197,7 +197,7 @@ class Process:
             self.loop.hold(self.world.scheduler.now, self.world.scheduler.now + stall)
 
 
-class Recorder(NoWitness):
+class SimulatedRecorder(NoRecorder):
     """Tells the judge the node's proposals to the ledger, and their answers."""
 
     def __init__(self, process: Process) -> None:
@@ -208,11 +208,11 @@ class Recorder(NoWitness):
 
     def called(self, commands: tuple[c.Command, ...]) -> int:
         op = next(self._ops)
-        self._calls[op] = Call(self._name, op, self._process.world.witness.t_ns, commands)
+        self._calls[op] = Call(self._name, op, self._process.world.judge.t_ns, commands)
         return op
 
     def answered(self, op: int, effects: c.Effects) -> None:
-        self._process.world.witness.heard(self._calls.pop(op), effects)
+        self._process.world.judge.heard(self._calls.pop(op), effects)
 
 
 class SimulatedRestoreNote:
@@ -229,7 +229,7 @@ class SimulatedRestoreNote:
 
     def remove(self) -> None:
         self._process.world.restored_ms = 0
-        self._process.world.witness.reached.add("cluster restored")
+        self._process.world.judge.reached.add("cluster restored")
 
     def is_of(self, node: str) -> bool:
         return True
@@ -260,12 +260,12 @@ class WatchedReplica(Replica):
         return await super().propose(payload, timeout_ms=timeout_ms, kind=kind)
 
 
-def watch_schedules(process: Process, driver: ScheduleDriver) -> None:
+def watch_schedules(process: Process, driver: ScheduleFirer) -> None:
     """Tells the judge, and waiting faults, what the schedule driver decides and does."""
     world, propose, append = process.world, driver._propose, driver._append
 
     async def proposing(commands: tuple[c.Command, ...]) -> tuple[c.Answer, ...]:
-        world.witness.timetables.proposing(process.name, commands, process.machine.clock.wall_ms())
+        world.judge.timetables.proposing(process.name, commands, process.machine.clock.wall_ms())
         world.happened(f"schedule: {type(commands[0]).__name__}", process)
         return await propose(commands)
 
@@ -325,7 +325,7 @@ def build_parts(process: Process) -> Parts:
 
     def follow(at: int, members: Members) -> None:
         if absent := set(members.voters) - world.processes.keys():
-            world.witness.violated(11, f"{', '.join(sorted(absent))} may vote, and has never run")
+            world.judge.violated(11, f"{', '.join(sorted(absent))} may vote, and has never run")
         roster.follow(at, members)
 
     roster = Roster(process.name, addresses, index, keep_list)
@@ -343,7 +343,7 @@ def build_parts(process: Process) -> Parts:
         on_restored: Callable[[int], None],
     ) -> Any:
         def applied(index: int, payload: bytes, result: Any) -> None:
-            world.witness.applied(process.name, index, payload, result, ledger, process.life)
+            world.judge.applied(process.name, index, payload, result, ledger, process.life)
             on_applied(index, payload, result)
 
         def fatal(error: BaseException) -> None:
@@ -351,9 +351,9 @@ def build_parts(process: Process) -> Parts:
             on_fatal(error)
 
         def restored(index: int) -> None:
-            world.witness.note(process.name, "RESTORED", None, f"index {index}")
-            world.witness.reached.add("restored")
-            world.witness.restored(process.name, process.life, index)
+            world.judge.note(process.name, "RESTORED", None, f"index {index}")
+            world.judge.reached.add("restored")
+            world.judge.restored(process.name, process.life, index)
             on_restored(index)
 
         return WatchedReplica(
@@ -372,7 +372,7 @@ def build_parts(process: Process) -> Parts:
         )
 
     proposer = world.random.getrandbits(64)
-    world.witness.proposers[proposer] = world.scheduler.now
+    world.judge.proposers[proposer] = world.scheduler.now
 
     def make_pools(incarnation: int, on_reports: Any, on_event: Any) -> Any:
         # The path is only a name, because the journals are in the machine's memory
@@ -396,7 +396,7 @@ def build_parts(process: Process) -> Parts:
         restore_note=SimulatedRestoreNote(process),
         make_replica=make_replica,
         make_pools=make_pools,
-        witness=Recorder(process),
+        recorder=SimulatedRecorder(process),
         ask_peer=functools.partial(peers.ask, world, process),
         close_peers=close_peers,
     )

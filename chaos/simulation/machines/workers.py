@@ -29,7 +29,7 @@ from oncekeeper.chaos.simulation.machines.machine import (
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
 from oncekeeper.node.pools.slot import Slot
-from oncekeeper.node.pools.supervisor import DOUBTS, Crew
+from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
 from oncekeeper.worker.frames import Down, Hello, Job, Reported, Stop
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
@@ -64,7 +64,7 @@ class MachineTime:
         return machine_here().clock.wall_ms() / 1000
 
 
-class SimulatedCrew(Crew):
+class SimulatedSupervisor(WorkerSupervisor):
     """The real supervisor of workers, with journals in the machine's memory."""
 
     def _make_journals(self) -> None:
@@ -202,7 +202,7 @@ class SimulatedWorker(MachineProcess):
             self._crash(work, task_id)
             return
         yield plan.before_s
-        if plan.raises or world.witness.expected_losses.fails_once(work, task_id):
+        if plan.raises or world.judge.expected_losses.fails_once(work, task_id):
             self._end(work, task_id, None)
             self._left(work, task_id)
             states[position] = State.FAILED
@@ -232,7 +232,7 @@ class SimulatedWorker(MachineProcess):
             effect()
 
     def _crash(self, work: Work, task_id: TaskId) -> None:
-        self.machine.world.witness.expected_losses.crashed(work, task_id, self._started - {task_id})
+        self.machine.world.judge.expected_losses.crashed(work, task_id, self._started - {task_id})
         self.die(-11)
 
     def _left(self, work: Work, task_id: TaskId) -> None:
@@ -253,7 +253,7 @@ class SimulatedWorker(MachineProcess):
             self.machine.world.limits.ended(queue, handler, count)
         self._inside.clear()
         for task_id in self._started if self.journal.path.name.startswith(APART) else ():
-            self.machine.world.witness.expected_losses.excuse(task_id)
+            self.machine.world.judge.expected_losses.excuse(task_id)
 
     def _check(self, job: Job, position: int) -> Iterator[float]:
         work = job.work

@@ -22,13 +22,13 @@ from oncekeeper.node.coordinator import coordinator, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import Dependents
-from oncekeeper.node.coordinator.due_queue import Dues
+from oncekeeper.node.coordinator.due_queue import DueQueue
 from oncekeeper.node.coordinator.resumed import ResumedTasks
-from oncekeeper.node.coordinator.suspects import Doubts
+from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
-from oncekeeper.node.node import Service
+from oncekeeper.node.node import Node
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.pools.pools import WorkerPools
@@ -72,7 +72,7 @@ PLANTS = (
         "check-not-asked",
         "a suspect runs again, although its handler has a check, which was not asked",
         edit(
-            Doubts,
+            Suspects,
             "_decide",
             "self._check(doubt, info, effects)",
             "self._rule(doubt, Verdict.NOT_EXECUTED, 'check', '')\n            return False",
@@ -182,7 +182,7 @@ PLANTS = (
     Plant(
         "never-loaded",
         "a new owner does not load the delayed tasks that the former one had stored",
-        edit(Dues, "_loads", "if known.loading or len(known.rows) > s.rows_max // 2:", "if True:"),
+        edit(DueQueue, "_loads", "if known.loading or len(known.rows) > s.rows_max // 2:", "if True:"),
     ),
     Plant(
         "changed-fires-again",
@@ -394,11 +394,11 @@ PLANTS = (
         "stale-sweep",
         "a leader appends parked tasks again, although its ledger may be old",
         several(
-            edit(task_requeuer.Sweeping, "_sweep", "while not await self._barrier():", "while False:"),
+            edit(task_requeuer.TaskRequeuer, "_sweep", "while not await self._barrier():", "while False:"),
             # A node that has just started also waits until it has compared its ledger with the log, both before it
             # leads and before it reads parked tasks. Its ledger catches up meanwhile.
-            edit(Service, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
-            edit(task_requeuer.Sweeping, "all", "self._log.run(", "self._log._log.run("),
+            edit(Node, "_replica_status", "self.guard.is_admitted", "not self.is_restored"),
+            edit(task_requeuer.TaskRequeuer, "all", "self._log.run(", "self._log._log.run("),
         ),
         {"fault": "power loss of all"},
     ),
@@ -406,7 +406,7 @@ PLANTS = (
         "failed-node-lingers",
         "a node that failed waits for answers that cannot come",
         edit(
-            Service,
+            Node,
             "_wind_down",
             "while not self.coordinator.idle and self._exit_code == 0:",
             "while not self.coordinator.idle:",

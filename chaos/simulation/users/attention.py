@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
-from oncekeeper.node.local_api import RunningNode
-from oncekeeper.node.node import Service
+from oncekeeper.node.local_api import LocalNodeApi
+from oncekeeper.node.node import Node
 from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.telemetry.stall import Stall
 
@@ -16,7 +16,7 @@ class Attention:
     def __init__(self, clients: Clients, stall_ms: int) -> None:
         self._clients = clients
         self._stall_ms = stall_ms
-        self._watches: dict[Service, StallWatch] = {}
+        self._watches: dict[Node, StallWatch] = {}
 
     async def look(self) -> list[Stall]:
         """Lets each node look once more, and returns what those that answer have found."""
@@ -34,7 +34,7 @@ class Attention:
         if service is None:
             return ()
 
-        async def look(face: RunningNode) -> tuple[Stall, ...]:
+        async def look(face: LocalNodeApi) -> tuple[Stall, ...]:
             if service not in self._watches:
                 self._watches[service] = StallWatch(
                     face, service.coordinator, service.counts, service.pools.at_work, self._stall_ms

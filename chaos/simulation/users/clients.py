@@ -1,7 +1,7 @@
 """Simulated clients. They submit tasks, submit again if they get no answer, cancel and retry tasks, rule on
 suspects, and read.
 
-They run on an event loop of their own, which never dies. Their requests go to the node's ``RunningNode``, like
+They run on an event loop of their own, which never dies. Their requests go to the node's ``LocalNodeApi``, like
 those of the HTTP API. The request or its answer may be lost if the node dies. Clients write tasks to the log
 themselves, as clients on the same machine do. If the outcome is unknown, they write the same tasks again.
 """
@@ -23,7 +23,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, OutcomeUnknown, Unavailable
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.cancel_and_retry import cancel, revive
 from oncekeeper.node.operations.rule import RULED, rule
 from oncekeeper.raft.ledger import commands as c
@@ -69,7 +69,7 @@ class Clients:
         self.world = world
         self.random = world.random
         clock = Clock(world.scheduler, 1.0, EPOCH_MS)
-        self.loop = ProcessLoop(world.scheduler, clock, 2, "client", world.witness.callback_raised)
+        self.loop = ProcessLoop(world.scheduler, clock, 2, "client", world.judge.callback_raised)
         # Use only short tasks in this case. A task that runs for seconds would stop its partition's position for
         # longer than the ledger remembers tasks.
         self.names = QUICK if world.options.fault == LONG_PAUSE else NAMES
@@ -113,14 +113,14 @@ class Clients:
 
         def ended(task: Any) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
-                self.world.witness.callback_raised(self.loop, error)
+                self.world.judge.callback_raised(self.loop, error)
 
         self.loop.create_task(work).add_done_callback(ended)
 
     # --- asking a node ------------------------------------------------------------------------------------------
 
     async def ask(
-        self, act: Callable[[RunningNode], Awaitable[Any]], within_s: float = REQUEST_S, name: str = ""
+        self, act: Callable[[LocalNodeApi], Awaitable[Any]], within_s: float = REQUEST_S, name: str = ""
     ) -> Any:
         """Sends a request to this node, or to any node. Raises Unreached, or ApiError if the node refuses."""
         world = self.world
@@ -145,14 +145,14 @@ class Clients:
             raise
 
     def _serve(
-        self, process: NodeLife, act: Callable[[RunningNode], Awaitable[Any]], answer: asyncio.Future[Any]
+        self, process: NodeLife, act: Callable[[LocalNodeApi], Awaitable[Any]], answer: asyncio.Future[Any]
     ) -> None:
         service = process.service
         assert service is not None
 
         async def serve() -> None:
             try:
-                result, error = await act(RunningNode(service)), None
+                result, error = await act(LocalNodeApi(service)), None
             except (Unavailable, OutcomeUnknown, ApiError) as raised:
                 result, error = None, raised
             except LogUnusable as raised:  # as node/http/server.py does
@@ -240,13 +240,13 @@ class Clients:
         await self.append(TaskBatch(queue="default", handler=name, ids=ids, bodies=(b"{}",), keys=(key,)))
 
     async def append(self, batch: TaskBatch) -> None:
-        world, witness = self.world, self.world.witness
+        world, judge = self.world, self.world.judge
         for task_id in batch.ids:
             if batch.due_ms:
-                witness.expected_starts.submitted(task_id, batch.due_ms)
-            witness.note("client", "SUBMIT", task_id, batch.handler)
+                judge.expected_starts.submitted(task_id, batch.due_ms)
+            judge.note("client", "SUBMIT", task_id, batch.handler)
         # Record the tasks before they are written. Until there is an answer, their outcome is unknown.
-        witness.history.submit(batch.ids, POLICY[batch.handler], acknowledged=False, t_ns=witness.t_ns)
+        judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=False, t_ns=judge.t_ns)
         for _ in range(4):
             await asyncio.sleep(0.002)
             draw = self.random.random()
@@ -255,25 +255,25 @@ class Clients:
                 appended = world.append([batch])
                 world.wake(frozenset(place.partition for place in appended))
             if draw >= world.log_fails:
-                witness.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=witness.t_ns)
+                judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
                 for task_id in batch.ids:
-                    witness.note("client", "SUBMITTED", task_id)
+                    judge.note("client", "SUBMITTED", task_id)
                 return
             await asyncio.sleep(0.1)  # the write failed, or its outcome is unknown: write the same ids again
-        witness.reached.add("unknown submit")
+        judge.reached.add("unknown submit")
 
     def _some(self, state: State | None = None) -> TaskId | None:
-        witness = self.world.witness
+        judge = self.world.judge
         known = [
             each
-            for each in witness.history.submitted
-            if state is None or ((life := witness.lives.get(each)) is not None and life.state is state)
+            for each in judge.history.submitted
+            if state is None or ((life := judge.lives.get(each)) is not None and life.state is state)
         ]
         return self.random.choice(known) if known else None
 
     async def _cancel(self) -> None:
         """Cancels tasks, half of them right after the submit, so that some cancels come in time."""
-        recent = list(self.world.witness.history.submitted)[-4:]
+        recent = list(self.world.judge.history.submitted)[-4:]
         task_id = self.random.choice(recent) if recent and self.random.random() < 0.6 else self._some()
         if task_id is not None:
             await self.cancel(task_id)
@@ -283,24 +283,24 @@ class Clients:
             await self.ask(lambda face: cancel(face, task_id, "client", timeout_ms=1500))
         except (Unreached, ApiError) as error:
             if isinstance(error, Unreached) or error.status == 504:
-                self.world.witness.expected_starts.cut_short.add(task_id)
+                self.world.judge.expected_starts.cut_short.add(task_id)
             return
-        witness = self.world.witness
-        witness.note("client", "CANCELLED", task_id)
-        witness.reached.add("cancel")
-        life = witness.lives.get(task_id)
+        judge = self.world.judge
+        judge.note("client", "CANCELLED", task_id)
+        judge.reached.add("cancel")
+        life = judge.lives.get(task_id)
         if life is not None and life.state is State.CANCELLED:
-            witness.cancelled.add(task_id)
+            judge.cancelled.add(task_id)
 
     async def _revive(self) -> None:
         task_id = self._some(State.DEAD if self.random.random() < 0.7 else State.CANCELLED)
-        if task_id is None or self.world.witness.expected_starts.waits_for_long(task_id):
+        if task_id is None or self.world.judge.expected_starts.waits_for_long(task_id):
             return  # do not retry a cancelled task that is due in an hour, because it would not end in this run
         await self.revive(task_id)
 
     async def revive(self, task_id: TaskId) -> None:
-        self.world.witness.note("client", "REVIVE", task_id)
-        self.world.witness.cancelled.discard(task_id)
+        self.world.judge.note("client", "REVIVE", task_id)
+        self.world.judge.cancelled.discard(task_id)
 
         try:
             # Do not use retry(), which first checks whether the task is dead. Here the ledger must refuse it.
@@ -338,10 +338,10 @@ class Clients:
 
     async def _read(self) -> None:
         """Checks that a read is linearizable: after the barrier, the node knows all that was applied before."""
-        witness = self.world.witness
-        highest = witness.highest
+        judge = self.world.judge
+        highest = judge.highest
 
-        async def read(face: RunningNode) -> int:
+        async def read(face: LocalNodeApi) -> int:
             await face.barrier(1500)
             return face.ledger.applied_index
 
@@ -349,17 +349,15 @@ class Clients:
             index = await self.ask(read)
         except Unreached:
             return
-        witness.reached.add("barrier")
+        judge.reached.add("barrier")
         if index < highest:
-            witness.violated(
-                3, f"a read behind a barrier sees index {index}, and {highest} was applied before"
-            )
+            judge.violated(3, f"a read behind a barrier sees index {index}, and {highest} was applied before")
 
     # --- the human ----------------------------------------------------------------------------------------------
 
     async def _human(self) -> None:
         """A person who sometimes rules on suspects, after looking at their effects."""
-        world, witness = self.world, self.world.witness
+        world, judge = self.world, self.world.judge
         while True:
             await asyncio.sleep(0.4)
             if world.scheduler.now < world.humans_away_until:
@@ -369,7 +367,7 @@ class Clients:
             await asyncio.sleep(self.random.choice((0.0, 0.3, 1.0)))
             for task_id, fence, verdict in seen:
                 if await self.rule(task_id, verdict, fence):
-                    witness.reached.add("human ruling")
+                    judge.reached.add("human ruling")
 
     async def _slow_human(self) -> None:
         """A person who thinks for so long that the task has often been claimed again before the ruling."""
@@ -380,11 +378,11 @@ class Clients:
             if not held or world.scheduler.now < world.humans_away_until:
                 continue
             task_id, fence = self.random.choice(held)
-            verdict, life = self.looked_at(task_id), world.witness.lives[task_id]
+            verdict, life = self.looked_at(task_id), world.judge.lives[task_id]
             for _ in range(30):
                 await asyncio.sleep(0.1)
                 if life.fence != fence and life.state is State.SUSPECT:
-                    world.witness.reached.add("ruling on a claim of before")
+                    world.judge.reached.add("ruling on a claim of before")
                     break
                 if world.scheduler.now > world.healed_s:
                     break
@@ -396,7 +394,7 @@ class Clients:
 
     async def rule(self, task_id: TaskId, verdict: c.Verdict, fence: int) -> bool:
         """Rules on a suspect. If there is no answer, tries again with any node, as the command line does."""
-        self.world.witness.note("client", "RULES", task_id, f"{verdict.name} under {fence}")
+        self.world.judge.note("client", "RULES", task_id, f"{verdict.name} under {fence}")
         for _ in range(2):
             try:
                 outcomes = await self.ask(
@@ -404,14 +402,14 @@ class Clients:
                 )
             except Unreached:
                 continue
-            self.world.witness.reached.add(f"ruling: {outcomes[task_id]}")
+            self.world.judge.reached.add(f"ruling: {outcomes[task_id]}")
             return bool(outcomes[task_id] == RULED)
         return False
 
     async def _held(self) -> list[tuple[TaskId, int]]:
         """Returns the suspects that wait for a person, with their fences, as a node lists them."""
 
-        async def listed(face: RunningNode) -> list[tuple[TaskId, int]]:
+        async def listed(face: LocalNodeApi) -> list[tuple[TaskId, int]]:
             runs = face.ledger.suspects(None, 1000)
             return [(each, run.suspect.fence) for run in runs if run.suspect.held_by for each in run.ids]
 

@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger import commands as c
 
 
@@ -49,16 +49,16 @@ class KeyGiver:
             answers = await self.clients.ask(lambda face: face.propose((put,), 1500))
         except Unreached:
             return
-        witness = self.clients.world.witness
+        judge = self.clients.world.judge
         if answers != (c.Done(),):
-            witness.violated(3, f"{put} is answered {answers}")
-        witness.reached.add("access given" if digest else "access taken")
+            judge.violated(3, f"{put} is answered {answers}")
+        judge.reached.add("access given" if digest else "access taken")
         self._keys[name] = digest
 
     async def _look(self) -> bool:
         """Checks that a node knows all changes that were answered. Returns False if no node has answered."""
 
-        async def read(face: RunningNode) -> dict[str, bytes]:
+        async def read(face: LocalNodeApi) -> dict[str, bytes]:
             await face.barrier(1500)
             access = face.ledger.access
             return {name: access[name].digest if name in access else b"" for name in self._keys}
@@ -69,5 +69,5 @@ class KeyGiver:
             return False
         if seen != self._keys:
             wrong = sorted(name for name, digest in self._keys.items() if seen[name] != digest)
-            self.clients.world.witness.violated(3, f"a node knows an old state of the access of {wrong}")
+            self.clients.world.judge.violated(3, f"a node knows an old state of the access of {wrong}")
         return True

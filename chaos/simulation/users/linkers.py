@@ -50,7 +50,7 @@ class Linker:
         batch = TaskBatch(
             queue="default", handler=name, ids=ids, bodies=(b"{}",) * count, after=after, if_fails=if_fails
         )
-        self.clients.world.witness.expected_links.submitted(batch)
+        self.clients.world.judge.expected_links.submitted(batch)
         await self.clients.append(batch)
         self._submitted.append(ids)
 
@@ -61,7 +61,7 @@ class Linker:
         """Cancels the dependents that ``attention`` shows as blocked, as a person would. If it misses one, the run
         ends with an open task."""
         world, attention = self.clients.world, Attention(self.clients, stall_ms=0)
-        links = world.witness.expected_links
+        links = world.judge.expected_links
         while True:
             await asyncio.sleep(LOOK_S)
             if world.scheduler.now < world.healed_s + PATIENCE_S:
@@ -71,5 +71,5 @@ class Linker:
             shown = {stall.task for stall in await attention.look() if stall.cause in BLOCKED}
             for task_id in blocked:
                 if id_text(task_id) in shown:
-                    world.witness.reached.add("dependent given up")
+                    world.judge.reached.add("dependent given up")
                     await self.clients.cancel(task_id)

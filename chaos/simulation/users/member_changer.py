@@ -11,7 +11,7 @@ from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.cluster.roster import peers_of
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.change_members import add_member, change_vote, remove_member
 from oncekeeper.raft.members import Member, Members
 
@@ -76,8 +76,8 @@ class MemberChanger:
             lost -= found
         for name in sorted(lost):
             world.lists[name] = (index, peers_of(members))
-            world.witness.note(name, "TOLD", None, "who belongs to the cluster now")
-            world.witness.reached.add("a lost node was told of the others")
+            world.judge.note(name, "TOLD", None, "who belongs to the cluster now")
+            world.judge.reached.add("a lost node was told of the others")
             self._nodes.processes[name].die()
 
     async def guard(self) -> None:
@@ -95,7 +95,7 @@ class MemberChanger:
             replaces=replaces,
         )
 
-        async def add(face: RunningNode) -> tuple[int, Members]:
+        async def add(face: LocalNodeApi) -> tuple[int, Members]:
             await add_member(face, wanted)
             return face.members
 
@@ -105,8 +105,8 @@ class MemberChanger:
         if replaces in self._observers or (observes and not replaces):
             self._observers.add(name)
         index, members = told
-        world.witness.note(name, "ADDED", None, f"in place of {replaces}" if replaces else "")
-        world.witness.reached.add("a node was replaced" if replaces else "a node was added")
+        world.judge.note(name, "ADDED", None, f"in place of {replaces}" if replaces else "")
+        world.judge.reached.add("a node was replaced" if replaces else "a node was added")
         world.lists[name] = (index, peers_of(members))
         if world.random.random() < NEVER:
             self._absent.append(name)
@@ -121,22 +121,22 @@ class MemberChanger:
     async def _remove(self, name: str) -> None:
         self._leaving.add(name)
         if await self._ask(lambda face: remove_member(face, name)) is not None:
-            self._world.witness.note(name, "LEAVES", None, "")
-            self._world.witness.reached.add("a node was removed")
+            self._world.judge.note(name, "LEAVES", None, "")
+            self._world.judge.reached.add("a node was removed")
 
     async def _change_vote(self, name: str) -> None:
         gets_it = name in self._observers
         if await self._ask(lambda face: change_vote(face, name, votes=gets_it)) is not None:
             self._observers ^= {name}
-            self._world.witness.note(name, "SHALL VOTE" if gets_it else "SHALL OBSERVE", None, "")
-            self._world.witness.reached.add("a vote was given" if gets_it else "a vote was taken")
+            self._world.judge.note(name, "SHALL VOTE" if gets_it else "SHALL OBSERVE", None, "")
+            self._world.judge.reached.add("a vote was given" if gets_it else "a vote was taken")
 
     @staticmethod
-    async def _list(face: RunningNode) -> tuple[int, Members]:
+    async def _list(face: LocalNodeApi) -> tuple[int, Members]:
         await face.barrier(1000)
         return face.members
 
-    async def _ask(self, act: Callable[[RunningNode], Awaitable[T]]) -> T | None:
+    async def _ask(self, act: Callable[[LocalNodeApi], Awaitable[T]]) -> T | None:
         """Asks until a node answers. Returns None if it refuses."""
         while True:
             try:
@@ -145,5 +145,5 @@ class MemberChanger:
             except Unreached:
                 await asyncio.sleep(PAUSE_S)
             except ApiError as error:
-                self._world.witness.note("driver", "REFUSED", None, str(error))
+                self._world.judge.note("driver", "REFUSED", None, str(error))
                 return None

@@ -67,7 +67,7 @@ class Partner:
             self._hourly.update(dict.fromkeys(ids, batch.queue))
         else:
             self._last = ids
-        world.witness.expected_links.submitted(batch)
+        world.judge.expected_links.submitted(batch)
         await self.clients.append(batch)
         return ids
 
@@ -110,13 +110,13 @@ class Partner:
             for stall in await attention.look():
                 if HOURLY in stall.handlers and stall.cause not in BLOCKED:
                     text = f"attention shows tasks that wait for their rate: {stall}"
-                    self.clients.world.witness.violated(13, text)
+                    self.clients.world.judge.violated(13, text)
             await asyncio.sleep(LOOK_S)
 
     async def _check_why(self) -> None:
         """Waits until only tasks are left of which ``why`` says that they wait for the hourly rate. If that never
         happens, the run ends with open tasks."""
-        witness = self.clients.world.witness
+        judge = self.clients.world.judge
         while waiting := [each for each in self._open() if each in self._hourly]:
             told = [
                 limit_in_the_way(process.service.ledger, self._hourly[each], HOURLY)
@@ -125,7 +125,7 @@ class Partner:
                 for each in waiting
             ]
             if told and all(f"rate 1/h of handler {HOURLY}" in each for each in told):
-                witness.note("client", "WHY", waiting[0], told[0])
-                witness.reached.add("why names a limit")
+                judge.note("client", "WHY", waiting[0], told[0])
+                judge.reached.add("why names a limit")
                 return
             await asyncio.sleep(LOOK_S)

@@ -38,7 +38,7 @@ class Postponer:
         self.clients = clients
         world = self.world = clients.world
         self.random = world.random
-        self.expected = world.witness.expected_starts
+        self.expected = world.judge.expected_starts
         self._soon: list[TaskId] = []
 
     async def work(self) -> None:
@@ -69,7 +69,7 @@ class Postponer:
             while not self._has_ended(task_id) and not self._is_soon(task_id):
                 if await self._reschedule(task_id, self._now_ms() + 100) == NO_SUCH:
                     break
-                life = self.world.witness.lives.get(task_id)
+                life = self.world.judge.lives.get(task_id)
                 if life is not None and life.state is State.SUSPECT:
                     # A clock that was an hour fast started the task, and its node was lost. Its row is due in an
                     # hour, and no node looks at it before. The refusal tells people to rule on the suspect.
@@ -87,7 +87,7 @@ class Postponer:
         return self.clients.loop.clock.wall_ms()
 
     def _has_ended(self, task_id: TaskId) -> bool:
-        life = self.world.witness.lives.get(task_id)
+        life = self.world.judge.lives.get(task_id)
         return life is not None and life.state in TERMINAL
 
     def _some(self) -> TaskId | None:
@@ -141,10 +141,10 @@ class Postponer:
         await self._reschedule(task_id, self._now_ms() + ahead_ms)
 
     async def _reschedule(self, task_id: TaskId, due_ms: int) -> str:
-        witness = self.world.witness
+        judge = self.world.judge
 
         number = self.expected.asked(task_id, due_ms)
-        witness.note("client", "RESCHEDULE", task_id, f"{number}: to {due_ms}")
+        judge.note("client", "RESCHEDULE", task_id, f"{number}: to {due_ms}")
         try:
             await self.clients.ask(
                 lambda face: reschedule(face, task_id, due_ms), self.random.choice((SHORT_S, LONG_S, LONG_S))
@@ -154,7 +154,7 @@ class Postponer:
             if what == UNKNOWN:
                 self.expected.cut_short.add(task_id)
             if not error.ended:
-                witness.note("client", "UNANSWERED", task_id, f"{number}: {why}")
+                judge.note("client", "UNANSWERED", task_id, f"{number}: {why}")
                 return UNKNOWN
         except ApiError as error:
             what, why = REFUSED, str(error)
@@ -162,16 +162,16 @@ class Postponer:
                 what = self._unknown_id(task_id)
         else:
             what, why = MOVED, ""
-        witness.note("client", what.upper(), task_id, f"{number}: {why}")
+        judge.note("client", what.upper(), task_id, f"{number}: {why}")
         self.expected.told(task_id, number, REFUSED if what == NO_SUCH else what)
         return what
 
     def _unknown_id(self, task_id: TaskId) -> str:
-        life = self.world.witness.lives.get(task_id)
+        life = self.world.judge.lives.get(task_id)
         if life is not None and life.state in TERMINAL and self.world.options.long_lives:
             return REFUSED  # the ledger has forgotten the task
-        if self.world.witness.history.submitted[task_id].acknowledged:
-            self.world.witness.violated(
+        if self.world.judge.history.submitted[task_id].acknowledged:
+            self.world.judge.violated(
                 12,
                 f"{id_text(task_id)} was acknowledged, and nobody can reschedule it: it is not known",
                 task_id,

@@ -18,7 +18,7 @@ from oncekeeper.message.envelope import batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, fresh
 from oncekeeper.node.leader.schedule_firer import DECLARED
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.change_schedules import BY_HAND, change, task_by_hand
 from oncekeeper.raft.ledger import commands as c
 
@@ -28,7 +28,7 @@ WITHIN_S = 4.0
 BEHIND_MS = 300
 """The latest firings may still be missing when people check their schedule, because a clock may be behind, and a
 firing takes some time."""
-Act = Callable[[RunningNode], Awaitable[Any]]
+Act = Callable[[LocalNodeApi], Awaitable[Any]]
 
 
 class Planner:
@@ -37,7 +37,7 @@ class Planner:
         world = self.world = clients.world
         self.name = name
         self.random = world.random
-        self.timetables = world.witness.timetables
+        self.timetables = world.judge.timetables
         self._asked = 0
 
     @property
@@ -62,7 +62,7 @@ class Planner:
         until = world.scheduler.now + 30
         while self.timetables.behind(name, wall_ms):
             if world.scheduler.now > until:
-                world.witness.violated(
+                world.judge.violated(
                     SCHEDULES,
                     f"schedule {name} owes what was due up to {wall_ms}: {self.timetables.known[name]}",
                 )
@@ -107,13 +107,13 @@ class Planner:
         return f"planner of {self.name}, {self._asked}"
 
     async def _change(self, by: str, command: Callable[[], c.Command]) -> None:
-        async def act(face: RunningNode) -> None:
+        async def act(face: LocalNodeApi) -> None:
             await fresh(face)
             await change(face, self.name, command())
 
-        self.world.witness.note("planner", "ASKS", None, by)
+        self.world.judge.note("planner", "ASKS", None, by)
         if await self._told(act):
-            self.world.witness.note("planner", "TOLD", None, by)
+            self.world.judge.note("planner", "TOLD", None, by)
             self.timetables.told(by)
 
     async def _told(self, act: Act) -> bool:
@@ -122,7 +122,7 @@ class Planner:
         except Unreached:
             return False
         except ApiError as error:
-            self.world.witness.note("planner", "REFUSED", None, str(error))
+            self.world.judge.note("planner", "REFUSED", None, str(error))
             return False
         return True
 
@@ -143,10 +143,10 @@ class Planner:
         answer."""
         task_id = self.random.getrandbits(128).to_bytes(16, "big")
         message = task_by_hand(self.name, known.timetable, task_id, "planner")
-        history, t_ns = self.world.witness.history, self.world.witness.t_ns
+        history, t_ns = self.world.judge.history, self.world.judge.t_ns
         policy = POLICY[message.handler]
         history.submit([task_id], policy, acknowledged=False, t_ns=t_ns)
         for _ in range(2):
             if await self._told(lambda face: face.append(batches_of([message]))):
-                history.submit([task_id], policy, acknowledged=True, t_ns=self.world.witness.t_ns)
+                history.submit([task_id], policy, acknowledged=True, t_ns=self.world.judge.t_ns)
                 return

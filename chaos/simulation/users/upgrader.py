@@ -31,8 +31,8 @@ def install_new_release(world: World, nodes: SimulatedNodes) -> None:
 def _install(world: World, nodes: SimulatedNodes, name: str, speaks: int) -> None:
     goes_back = speaks < world.speaks[name]
     world.speaks[name] = speaks
-    world.witness.note(name, "INSTALL", None, f"a release that speaks ledger version {speaks}")
-    world.witness.reached.add("the old release again" if goes_back else "a new release")
+    world.judge.note(name, "INSTALL", None, f"a release that speaks ledger version {speaks}")
+    world.judge.reached.add("the old release again" if goes_back else "a new release")
     process = nodes.processes[name]
     if goes_back:
         nodes.stay_down.add(name)

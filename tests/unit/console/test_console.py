@@ -16,7 +16,7 @@ from oncekeeper.console.watcher import Watcher
 from oncekeeper.node.operations.needs import (
     KnownCause,
     Need,
-    Node,
+    NodeSummary,
     Queue,
     Status,
     Suspect,
@@ -37,7 +37,13 @@ class Clock:
 
 
 def status(**changes: object) -> Status:
-    fields = {"tasks": {}, "held": 0, "fresh": True, "nodes": (Node("n1"), Node("n2")), "unreachable": ()}
+    fields = {
+        "tasks": {},
+        "held": 0,
+        "fresh": True,
+        "nodes": (NodeSummary("n1"), NodeSummary("n2")),
+        "unreachable": (),
+    }
     return Status(**(fields | changes))  # type: ignore[arg-type]
 
 
@@ -119,7 +125,10 @@ def test_needs_are_sorted_by_the_harm_that_they_can_do() -> None:
         status(
             held=2,
             fresh=False,
-            nodes=(Node("n1", notes=(trouble,)), Node("n2", notes=("history.db cannot be written",))),
+            nodes=(
+                NodeSummary("n1", notes=(trouble,)),
+                NodeSummary("n2", notes=("history.db cannot be written",)),
+            ),
             unreachable=("n3",),
         ),
         [Suspect("k1", 900, held=True, handler="letters.ring"), Suspect("k2", 5, held=False)],
@@ -144,7 +153,7 @@ def test_each_node_that_is_away_is_a_need_of_its_own() -> None:
 
 
 def test_without_a_quorum_a_person_learns_which_nodes_must_come_back() -> None:
-    nodes = (Node("n1"), Node("n2"), Node("n3"))
+    nodes = (NodeSummary("n1"), NodeSummary("n2"), NodeSummary("n3"))
     (need,) = needs(status(fresh=False, nodes=nodes, voters=("n1",)), [], [], [])
     assert need.title == "Less than half of the nodes that vote work together"
     assert "until a majority of the nodes that vote is back: n1. " in need.detail
@@ -232,7 +241,7 @@ def test_what_was_put_aside_stays_so_while_the_node_that_knows_it_is_away() -> N
 
 def test_another_trouble_of_a_node_is_not_put_aside_with_the_first() -> None:
     def troubles(*notes: str) -> list[Need]:
-        return list(needs(status(nodes=(Node("n1", notes=notes),)), [], [], []))
+        return list(needs(status(nodes=(NodeSummary("n1", notes=notes),)), [], [], []))
 
     aside = Aside(Store(None))
     aside._put(name_of(troubles("the disk is almost full: 9.3 GB are free")[0]), 1)

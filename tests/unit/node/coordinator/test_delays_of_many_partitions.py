@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 
 from oncekeeper.log.delay_port import Delayed
-from oncekeeper.node.coordinator.delays import RELOAD_MS, RELOAD_ROWS, Deferring
+from oncekeeper.node.coordinator.delays import RELOAD_MS, RELOAD_ROWS, Delays
 from oncekeeper.node.coordinator.dependents import Dependents
-from oncekeeper.node.coordinator.due_queue import Dues, DueSettings, LoadDue
+from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings, LoadDue
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, DueLoaded
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import is_look
@@ -20,8 +20,8 @@ PARTITIONS, ROWS = 60, 500
 def test_pages_are_loaded_anew_a_few_partitions_at_a_time() -> None:
     partitions = Partitions(CoordinatorSettings(node="n1"))
     partitions.assign(dict.fromkeys(range(PARTITIONS), 0))
-    ledger, dues = Ledger(1), Dues(DueSettings(), WALL_MS)
-    delays = Deferring(partitions, itertools.count(1), dues, Dependents(ledger, partitions), ledger)
+    ledger, dues = Ledger(1), DueQueue(DueSettings(), WALL_MS)
+    delays = Delays(partitions, itertools.count(1), dues, Dependents(ledger, partitions), ledger)
     delays.assign()
 
     def look(now_ms: int) -> set[int]:

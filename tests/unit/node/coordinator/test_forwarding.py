@@ -9,7 +9,7 @@ import pytest
 
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.in_flight import Hands
+from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
 
@@ -73,7 +73,7 @@ def settle_a_crash_as_done(self: Coordinator, closing: Any, ended: Ended) -> Non
     _ENDED(self, closing, Ended.DONE if ended is Ended.CRASHED else ended)
 
 
-def forget_what_is_in_our_hands(self: Hands, piece: Any) -> Any:
+def forget_what_is_in_our_hands(self: ClaimedIds, piece: Any) -> Any:
     return [piece], []
 
 
@@ -82,7 +82,7 @@ _ENDED = Coordinator._ended
 
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
-    [(Coordinator, "_ended", settle_a_crash_as_done), (Hands, "take", forget_what_is_in_our_hands)],
+    [(Coordinator, "_ended", settle_a_crash_as_done), (ClaimedIds, "take", forget_what_is_in_our_hands)],
 )
 def test_random_schedules_show_a_planted_bug(
     monkeypatch: pytest.MonkeyPatch, owner: type, name: str, bug: Callable[..., Any]

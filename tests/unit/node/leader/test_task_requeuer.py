@@ -13,8 +13,8 @@ from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch, encode_task
-from oncekeeper.node.effects.retry import PatientLog
-from oncekeeper.node.leader.task_requeuer import Sweeping
+from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.raft.ledger.ledger import Ledger
 
 RETRIED = SimpleNamespace(state="waiting", why="retry")
@@ -48,8 +48,8 @@ def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
         async def run(self, work: Callable[[TaskLog], Any]) -> Any:
             return work(log)
 
-    sweeping = Sweeping(
-        cast(Ledger, ledger), cast(PatientLog, Here()), lambda: leads, barrier, lambda _: None
+    sweeping = TaskRequeuer(
+        cast(Ledger, ledger), cast(RetryingLog, Here()), lambda: leads, barrier, lambda _: None
     )
     asyncio.run(sweeping.all())
     assert len(log.find(7)) == is_appended

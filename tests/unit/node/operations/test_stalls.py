@@ -15,7 +15,7 @@ from oncekeeper.node.coordinator.delays import RELOAD_MS
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.operations import blocked
-from oncekeeper.node.operations.needs import KnownCause, Node, Queue, Status, name_of, needs
+from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.telemetry.metrics import NodeCounts
@@ -123,7 +123,7 @@ def test_delayed_tasks_that_no_node_takes_from_the_store_are_stuck(
 ) -> None:
     one.world.submit("pay", 1, due_ms=9_000)
     assert one.after(1_000) == []
-    monkeypatch.setattr("oncekeeper.node.coordinator.due_queue.Dues.look", lambda *_: [])
+    monkeypatch.setattr("oncekeeper.node.coordinator.due_queue.DueQueue.look", lambda *_: [])
     assert one.after(15_000) == [("start", 1)]
 
 
@@ -211,7 +211,7 @@ def test_rows_of_the_outbox_are_stuck_only_if_the_oldest_stays(one: Watched) -> 
 
 
 def entries(*stalls: Stall, notes: tuple[str, ...] = (), dead: int = 0, **more: Any) -> list[Any]:
-    nodes = tuple(Node(name, takes_work=True, notes=notes) for name in ("n1", "n2"))
+    nodes = tuple(NodeSummary(name, takes_work=True, notes=notes) for name in ("n1", "n2"))
     status = Status({"dead": dead}, 0, True, nodes, (), stuck=tuple(by_cause(stalls)))
     return list(needs(status, [], more.get("causes", []), more.get("queues", [])))
 

@@ -10,7 +10,7 @@ from oncekeeper.dedup.ids import ids_of
 from oncekeeper.encryption.keyring import keys_in
 from oncekeeper.node.history import sqlite
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
-from oncekeeper.node.history.store import Records
+from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.telemetry import task_output
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.worker.output import Line
@@ -82,16 +82,16 @@ def test_the_history_keeps_only_so_many_outputs(tmp_path: Path, monkeypatch: pyt
 def test_outputs_are_in_the_history_after_a_restart_and_are_pruned_with_it(tmp_path: Path) -> None:
     now_ms = 1000
     output = TaskOutput("7", 3, 1, 5, (OutputLine(5, 20, "hello"),))
-    records = Records(tmp_path / "history.db", clock_ms=lambda: now_ms)
+    records = HistoryStore(tmp_path / "history.db", clock_ms=lambda: now_ms)
     records.add_output(output)
     assert records.outputs("7") == [output]
     records.close()
-    records = Records(tmp_path / "history.db", clock_ms=lambda: now_ms)
+    records = HistoryStore(tmp_path / "history.db", clock_ms=lambda: now_ms)
     assert (records.outputs("7"), records.outputs("8")) == ([output], [])
     now_ms += 30 * 24 * 3600 * 1000
     records.add_attempts([ended(Ending.DONE, 8)])
     records.close()
-    records = Records(tmp_path / "history.db", clock_ms=lambda: now_ms)
+    records = HistoryStore(tmp_path / "history.db", clock_ms=lambda: now_ms)
     assert records.outputs("7") == []
     records.close()
 

@@ -19,8 +19,8 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskLog
 from oncekeeper.log.sealed_parking import open_parked, seal_parked
-from oncekeeper.node.effects.retry import PatientLog
-from oncekeeper.node.leader.task_requeuer import Sweeping
+from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.raft.ledger.ledger import Ledger
 from tests.support.key_files import ONE, TWO, PromptRing, write_keys
 
@@ -147,7 +147,7 @@ def test_the_leader_does_not_wait_for_the_key_of_a_task_that_may_run_again(
         async def run(self, work: Callable[[TaskLog], Any]) -> Any:
             return work(log)
 
-    sweeping = Sweeping(Ledger(1), cast(PatientLog, Here()), lambda: True, AsyncMock(), lambda _: None)
+    sweeping = TaskRequeuer(Ledger(1), cast(RetryingLog, Here()), lambda: True, AsyncMock(), lambda _: None)
     asyncio.run(sweeping.those(ids_of([7])))
     asyncio.run(sweeping.all())
     assert log.parked("dead", 0, 1)[0][1].id == 7, "it waits for the key"

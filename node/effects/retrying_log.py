@@ -20,7 +20,7 @@ _log = logging.getLogger("oncekeeper.node")
 DISK_RETRY_MS = 500
 
 
-class PatientLog:
+class RetryingLog:
     def __init__(
         self, log: LogPart, notes: dict[str, str], until_sure: Callable[[], Awaitable[None]] | None = None
     ) -> None:

@@ -20,7 +20,7 @@ from oncekeeper.node.history.model import (
     recorded,
 )
 from oncekeeper.node.history.sqlite import _ATTEMPT, _SCHEMA, HistoryFile, HistoryUnusable
-from oncekeeper.node.history.store import Records, RecordsLimits
+from oncekeeper.node.history.store import HistoryStore, RecordsLimits
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,
@@ -65,18 +65,18 @@ def run(start: int, count: int = 1) -> Ids:
 
 @pytest.fixture
 def records(tmp_path: Path):
-    opened = Records(tmp_path / "history.db", clock_ms=lambda: 10_000)
+    opened = HistoryStore(tmp_path / "history.db", clock_ms=lambda: 10_000)
     yield opened
     opened.close()
 
 
 def test_history_survives_closing(tmp_path: Path) -> None:
     path = tmp_path / "history.db"
-    first = Records(path, clock_ms=lambda: 10_000)
+    first = HistoryStore(path, clock_ms=lambda: 10_000)
     first.add_attempts([attempt(run(1))])
     first.add_events([RecordedEvent(1, 0, EventKind.SUSPECTED, run(1), 100)])
     assert first.close() == 0
-    second = Records(path, clock_ms=lambda: 10_000)
+    second = HistoryStore(path, clock_ms=lambda: 10_000)
     second.add_events([RecordedEvent(2, 0, EventKind.CANCELLED, run(1), 100)])
     second.add_attempts([attempt(run(1), attempt=2)])
     second.flush()
@@ -102,7 +102,7 @@ def test_a_file_that_cannot_be_written_keeps_every_row_and_says_so(
 
     monkeypatch.setattr(HistoryFile, "write", write_unless_full)
     limits = RecordsLimits(rows_max=3)
-    records = Records(tmp_path / "history.db", limits, clock_ms=lambda: 10_000, on_change=told.release)
+    records = HistoryStore(tmp_path / "history.db", limits, clock_ms=lambda: 10_000, on_change=told.release)
     assert records.add_attempts([attempt(run(1))])
     assert told.acquire(timeout=10)
     assert records.trouble is not None
@@ -136,7 +136,7 @@ def test_old_rows_are_forgotten_with_their_places(tmp_path: Path) -> None:
 
 
 def test_old_rows_wait_for_their_copy_in_postgresql(tmp_path: Path) -> None:
-    records = Records(tmp_path / "history.db", RecordsLimits(keep_ms=0), clock_ms=lambda: 100_000)
+    records = HistoryStore(tmp_path / "history.db", RecordsLimits(keep_ms=0), clock_ms=lambda: 100_000)
     records.copied = 1
     records.add_attempts([attempt(run(1)), attempt(run(2))])
     assert records.close() == 0
@@ -151,7 +151,7 @@ def test_a_newer_format_is_refused_by_name(tmp_path: Path) -> None:
     db.execute("PRAGMA user_version=99")
     db.close()
     with pytest.raises(HistoryUnusable, match=r"history\.db has format 99"):
-        Records(path)
+        HistoryStore(path)
 
 
 def test_sixteen_damaged_bytes_wherever_they_are_cost_history_at_most(tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ def test_sixteen_damaged_bytes_wherever_they_are_cost_history_at_most(tmp_path: 
         data = bytearray(sound.read_bytes())
         data[at : at + 16] = b"\xff" * 16
         path.write_bytes(data)
-        records = Records(path)
+        records = HistoryStore(path)
         records.add_attempts([attempt(run(1000))])
         assert records.flush(), f"damaged at {at}"
         assert records.close() == 0
@@ -219,7 +219,7 @@ def failure(
     return attempt(ids, cause=cause, ended_ms=ended_ms, ending=ending, error=cause.title, handler=handler)
 
 
-def test_failures_are_counted_by_cause_handler_and_hour(records: Records) -> None:
+def test_failures_are_counted_by_cause_handler_and_hour(records: HistoryStore) -> None:
     records.add_attempts([failure(run(1), REFUSED, HOUR + 5), attempt(run(9))])
     records.flush()
     records.add_attempts(
@@ -258,7 +258,7 @@ def test_a_file_of_a_release_without_causes_opens_and_that_release_can_open_it_a
     old.execute("INSERT INTO attempts_runs VALUES (1, 1, 1)")
     old.commit()
 
-    records = Records(path, clock_ms=lambda: 10_000)
+    records = HistoryStore(path, clock_ms=lambda: 10_000)
     records.add_attempts([failure(run(2), CLOSED, 10)])
     assert records.close() == 0
 
@@ -266,6 +266,6 @@ def test_a_file_of_a_release_without_causes_opens_and_that_release_can_open_it_a
     old.execute(f"INSERT INTO attempts ({columns}) VALUES (9, {row})")
     old.commit()
     old.close()
-    again = Records(path)
+    again = HistoryStore(path)
     assert [one.cause for one in again.search(TaskFilter(), 10).attempts] == [None, CLOSED, None]
     again.close()

@@ -10,8 +10,8 @@ import pytest
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.node.telemetry import task_log
-from oncekeeper.node.telemetry.task_log import TaskLog
+from oncekeeper.node.telemetry import outcome_logger
+from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 
 
 def attempt(first: int, count: int, ending: Ending, handler: str = "shop.charge") -> Attempt:
@@ -22,8 +22,8 @@ def attempt(first: int, count: int, ending: Ending, handler: str = "shop.charge"
 async def test_thousands_of_failures_are_a_few_lines_and_a_number(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_log, "COUNT_AFTER_S", 0.0)
-    log = TaskLog()
+    monkeypatch.setattr(outcome_logger, "COUNT_AFTER_S", 0.0)
+    log = OutcomeLogger()
     with caplog.at_level(logging.WARNING):
         log.ended([attempt(1, 5, Ending.DONE)])
         log.ended(attempt(n, 1, Ending.RETRY) for n in range(1, 3001))
@@ -49,7 +49,7 @@ async def test_the_log_of_a_cluster_with_keys_has_no_texts_of_errors(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        TaskLog(tells_errors=False).ended([attempt(1, 1, Ending.DEAD)])
+        OutcomeLogger(tells_errors=False).ended([attempt(1, 1, Ending.DEAD)])
     [record] = caplog.records
     assert record.getMessage() == (
         "task 1 became a dead letter: its error is encrypted; `oncekeeper task show` has it"

@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from oncekeeper.node.api import Unavailable
-from oncekeeper.node.local_api import RunningNode
+from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.pools.events import WorkerStartError
 
 
@@ -18,6 +18,6 @@ def test_a_body_that_no_worker_can_look_at_is_a_node_that_is_not_available() -> 
 
     service = MagicMock()
     service.pools.questions.validate = validate
-    node = RunningNode(service)
+    node = LocalNodeApi(service)
     with pytest.raises(Unavailable, match="lease ran out"):
         asyncio.run(node.validate("shop.charge", [b"{}"]))

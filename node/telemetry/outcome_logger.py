@@ -33,7 +33,7 @@ _LEVELS = {EXECUTED: logging.INFO}
 _log = logging.getLogger("oncekeeper.tasks")
 
 
-class TaskLog:
+class OutcomeLogger:
     """Use it only on the node's event loop."""
 
     def __init__(self, executed: bool = False, tells_errors: bool = True) -> None:

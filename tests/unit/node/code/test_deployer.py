@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.node.cluster.bundles import BundleStore, Deployment, RefusedCode, Signed, WheelFile, sign
-from oncekeeper.node.code import deployer as deploying
-from oncekeeper.node.code.deployer import Deploying
+from oncekeeper.node.code import deployer
+from oncekeeper.node.code.deployer import Deployer
 from oncekeeper.node.code.trial import Tried
 from oncekeeper.node.pools.events import WorkerStartError
 
@@ -39,10 +39,10 @@ def made(number: int, act: Any = "run", at_ms: int = 0, **more: Any) -> tuple[Si
 
 @pytest.fixture(autouse=True)
 def nothing_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deploying, "try_code", lambda *_: Tried())
+    monkeypatch.setattr(deployer, "try_code", lambda *_: Tried())
 
 
-class Nodes(dict[str, Deploying]):
+class Nodes(dict[str, Deployer]):
     """Nodes that ask each other, if both are up."""
 
     def __init__(self, folder: Path) -> None:
@@ -50,7 +50,7 @@ class Nodes(dict[str, Deploying]):
         self.names = {"n1", "n2", "n3"}
         self.broken: set[str] = set()  # workers do not start with this code
 
-    def start(self, name: str, *keys: bytes) -> Deploying:
+    def start(self, name: str, *keys: bytes) -> Deployer:
         async def change(code_dir: str) -> None:
             if (Path(code_dir) / "shop.py").read_text() in self.broken:
                 raise WorkerStartError("no database")
@@ -59,9 +59,9 @@ class Nodes(dict[str, Deploying]):
         store = BundleStore(self.folder / name, keys or [PUBLIC], CLUSTER)
         config: Any = SimpleNamespace(node_id=name, app="shop:app", app_dir=Path())
         more: Any = pools, self.ask, self.names - {name}, {}, lambda _: ""
-        return Deploying(config, store, *more)
+        return Deployer(config, store, *more)
 
-    async def up(self, name: str) -> Deploying:
+    async def up(self, name: str) -> Deployer:
         node = self.start(name)
         await node.begin()
         self[name] = node
@@ -76,13 +76,13 @@ class Nodes(dict[str, Deploying]):
         return PeerAnswer(200, {"nodes": [msgspec.to_builtins(self[node].state())]})
 
 
-async def deploy(node: Deploying, number: int, **more: Any) -> None:
+async def deploy(node: Deployer, number: int, **more: Any) -> None:
     signed, wheels = made(number, "check", **more)
     await node.check(signed, wheels, "")
     await node.run(made(number, **more)[0])
 
 
-async def follow(node: Deploying) -> None:
+async def follow(node: Deployer) -> None:
     """Lets the workers change, if they must and can."""
     following = asyncio.create_task(node.follow())
     try:

@@ -20,7 +20,7 @@ from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import RELOAD_MS, answer_of_store
-from oncekeeper.node.effects.retry import DISK_RETRY_MS, PatientLog
+from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart
 
 _log = logging.getLogger("oncekeeper.node")
@@ -59,9 +59,9 @@ class OpenRows:
 
 
 @define(eq=False, slots=False)
-class DelayKeeping:
+class DelayEffects:
     _log: LogPart
-    _patient: PatientLog
+    _patient: RetryingLog
     _coordinator: Coordinator
     _clock: Clock
     _crash: CrashPoint
