@@ -38,6 +38,7 @@ from oncekeeper.node.effects.performer import Performer
 from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.history.model import recorded
 from oncekeeper.node.leader.delay_cleaner import DelayCleaner
 from oncekeeper.node.leader.log_cleaner import LogCleaner
@@ -184,6 +185,7 @@ class Node:
         self.delays = DelayEffects(
             self.log, self._disk, self.coordinator, self.clock, self.crash, self.notes, self._feed
         )
+        self._pacer = WakePacer(self.clock, lambda partitions: self._feed(m.MoreToRead(partitions)))
         self._performer = Performer(
             self.coordinator,
             self.clock,
@@ -194,7 +196,13 @@ class Node:
             guard=self.guard,
             may_start=self._reach.may_start,
             reading=LogReader(
-                self.log, self.guard, self.records, self.notes, wants=self.coordinator.wants, feed=self._feed
+                self.log,
+                self.guard,
+                self.records,
+                self.notes,
+                self.coordinator.wants,
+                self._feed,
+                self._pacer,
             ),
             delays=self.delays,
             crash=self.crash,
@@ -602,8 +610,8 @@ class Node:
 
     # --- the coordinator ------------------------------------------------------------------------------------
 
-    def _feed(self, event: m.Event) -> None:
-        self._performer.feed(event)
+    def _feed(self, *events: m.Event) -> None:
+        self._performer.feed(*events)
 
     def stop_task(self, task_id: TaskId) -> None:
         self._feed(m.TaskStopped(task_id))
@@ -724,7 +732,7 @@ class Node:
     # --- the log --------------------------------------------------------------------------------------------
 
     def _woken(self, partitions: frozenset[int] | None) -> None:
-        self._feed(m.MoreToRead(partitions))
+        self._pacer.woken(partitions)
 
     async def _look_around(self) -> None:
         while True:

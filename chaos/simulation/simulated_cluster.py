@@ -30,6 +30,7 @@ from oncekeeper.chaos.simulation.machines.watchdog import Hung, watching
 from oncekeeper.chaos.simulation.owners import Owners
 from oncekeeper.chaos.simulation.patches import FORGET_MS, patched
 from oncekeeper.chaos.simulation.run_record import Violation, error_text
+from oncekeeper.chaos.simulation.users.burster import Burster
 from oncekeeper.chaos.simulation.users.clients import Clients, Person
 from oncekeeper.chaos.simulation.users.key_giver import KeyGiver
 from oncekeeper.chaos.simulation.users.linkers import Linker
@@ -116,6 +117,8 @@ class Cluster:
             people.append(Pauser(clients))
         if self.seed % 10 == 9 or world.options.poison:
             people.append(Poisoner(clients, self.seed))
+        if self.seed % 5 == 4 or world.options.bursts:
+            people.append(Burster(clients, self.seed))
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
         # The linker also gives up the partner's dependents that cannot go on.

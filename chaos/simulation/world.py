@@ -76,6 +76,10 @@ class Options:
     poison: bool = False
     """Tasks that kill their process are submitted. Without this option that happens in every tenth seed."""
 
+    bursts: bool = False
+    """Single tasks are submitted in bursts, so that nodes join them. Without this option that happens in every
+    fifth seed."""
+
     def has_partner(self, seed: int) -> bool:
         """Whether the run has the limited queue of chaos/simulation/users/partner.py."""
         return self.limits or (seed % 24 == 6 and not self.upgrade and not self.long_lives)
@@ -125,6 +129,8 @@ class World:
         self.handlers: tuple[HandlerInfo, ...] = HANDLERS
         """The application, in the version that nodes load when they start."""
         self.log = MemoryLog(PARTITIONS, lambda: EPOCH_MS + int(self.scheduler.now * 1000))
+        self.burst_ids: set[TaskId] = set()
+        """The tasks of chaos/simulation/users/burster.py. Each is a row of its own in the log."""
         self.restored_ms = 0
         """When the whole cluster was restored from a backup; 0 again after it has recovered."""
         self.restorer: NodeLife | None = None
@@ -250,6 +256,8 @@ class World:
         if node in self.served:  # clients submit nothing to its queue
             text = f"{id_text(task_id)} starts on {node}, which does not serve its queue"
             self.judge.violated(12, text, task_id)
+        if len(work.bodies) > 1 and task_id in self.burst_ids:
+            self.judge.reached.add("single submits joined")
         self.happened("start", node, work)
 
     def effect(self, node: str, work: Work, task_id: TaskId, pid: int) -> None:

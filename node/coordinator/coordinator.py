@@ -57,6 +57,7 @@ from oncekeeper.node.coordinator.dependents import Dependents, failed_before
 from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.forwarding import LOOK_MS, Forwarding
 from oncekeeper.node.coordinator.in_flight import STUCK_MS, ClaimedIds, Claiming, Ticket, Working
+from oncekeeper.node.coordinator.joining import join
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.learned_classes import SHORT
 from oncekeeper.node.coordinator.limit_gate import LimitGate
@@ -73,7 +74,15 @@ from oncekeeper.node.coordinator.settlements import (
     is_unfit,
     make_work,
 )
-from oncekeeper.node.coordinator.slices import SpanReader, State, TaskSlice, gather_ids, is_keyed, share_out
+from oncekeeper.node.coordinator.slices import (
+    JoinedSlice,
+    SpanReader,
+    State,
+    TaskSlice,
+    gather_ids,
+    is_keyed,
+    share_out,
+)
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.history.model import Attempt
@@ -136,6 +145,7 @@ class Coordinator:
         self._bodies = BodyRoom(settings.bodies_bytes_max)
         self._backlog = Backlog(settings, ledger, self.lanes, self._gate, self._partitions, self._bodies)
         self._learned: list[PutClass] = []
+        self._owes_look = False
         self._stuck_look_ms = 0
         self._now_ms = 0
         self._wall_ms = 0
@@ -143,10 +153,11 @@ class Coordinator:
 
     # --- events -----------------------------------------------------------------------------------------------
 
-    def on(self, event: m.Event, now_ms: int, wall_ms: int) -> list[m.Effect]:
+    def on(self, event: m.Event, now_ms: int, wall_ms: int, is_last: bool = True) -> list[m.Effect]:
         """Handles an event, and returns the effects to perform.
 
         ``now_ms`` is the machine's monotonic clock. ``wall_ms`` is the wall clock, for due times and the history.
+        Without ``is_last`` the caller has further events at hand. Then claims wait for those, and share a proposal.
         """
         self._now_ms, self._wall_ms = now_ms, wall_ms
         self._gate.set_clocks(now_ms, wall_ms)
@@ -185,7 +196,7 @@ class Coordinator:
             case m.WasRead():
                 self._was_read(event)
             case m.MoreToRead(partitions):
-                if not self._partitions.more(partitions):
+                if not self._partitions.more(partitions) and not self._owes_look:
                     return []  # every node is told of every task, so this must be quick
             case m.Answers(ticket, answers):
                 self._answered(self._tickets.pop(ticket), answers)
@@ -225,15 +236,20 @@ class Coordinator:
                 self._draining = True
             case _:
                 assert_never(event)
-        for piece in (*self._partitions.due(now_ms), *self.lanes.drop_cancelled(now_ms)):
+        self._owes_look = not is_last
+        if is_last:
+            self._look()
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _look(self) -> None:
+        for piece in (*self._partitions.due(self._now_ms), *self.lanes.drop_cancelled(self._now_ms)):
             self._back(piece)
-        for piece in self._backlog.take_old(now_ms, wall_ms):
+        for piece in self._backlog.take_old(self._now_ms, self._wall_ms):
             self._line_up(piece)
         self._look_at_dependents()
         self._look_at_classes()
         self._pump()
-        effects, self._effects = self._effects, []
-        return effects
 
     def next_look_ms(self) -> int | None:
         """Returns when the next Tick is needed (monotonic clock), or None if nothing waits for a time."""
@@ -307,6 +323,13 @@ class Coordinator:
         """Queues the piece for a claim, unless it has to wait for other tasks, its queue is paused, or another node
         must run it."""
         if piece.batch.after and self._waits_for_tasks(piece):
+            return
+        if isinstance(piece, JoinedSlice) and not self._may_join(
+            piece
+        ):  # the handler or its limits have changed
+            piece.turn = None  # each task gets a turn of its own
+            for part in piece.unjoined():
+                self._line_up(part)
             return
         unfit = self._other_apps.unfit
         for some, past in by_past(self._ledger, piece):
@@ -409,12 +432,22 @@ class Coordinator:
                 self._bodies.add(piece)
             self._effects.append(self._copies.look_up(doubled))
             pieces = [piece for piece in pieces if not may_have_copies(piece)]
-        for piece in (
-            self._backlog.admit(event.partition, pieces)
+        self._take_read(
+            list(self._backlog.admit(event.partition, pieces))
             if line is None
             else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
-        ):
+        )
+
+    def _take_read(self, pieces: list[TaskSlice]) -> None:
+        for piece in join(pieces, self._wall_ms, self._may_join):
             self._intake(piece)
+
+    def _may_join(self, piece: TaskSlice) -> bool:
+        """Whether nothing depends on when each task of this line was submitted, and on their exact order."""
+        queue, handler, info = piece.batch.queue, piece.batch.handler, self.lanes.info(piece)
+        if info is None or info.expires_ms or self._may_have_run(piece):
+            return False
+        return not (self.lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 
     def _intake(self, piece: TaskSlice) -> None:
         """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
@@ -460,8 +493,7 @@ class Coordinator:
                 self._take_due(self._delays.fetched(event))
             case m.LookedUp(ticket) if ticket in self._copies:
                 firsts, others = self._copies.looked_up(event)
-                for piece in firsts:
-                    self._intake(piece)
+                self._take_read(firsts)
                 for piece in others:
                     self._doubt_our_replica(piece)
             case m.LookedUp():
@@ -710,8 +742,8 @@ class Coordinator:
                 self._line_up(piece)
                 continue
             if span.outcome is Outcome.UNALLOCATED:
-                stray, reason = under_own_ids(piece)
-                self._put_aside("dead", stray, reason)
+                for stray, reason in map(under_own_ids, piece.unjoined()):
+                    self._put_aside("dead", stray, reason)
             elif span.outcome is Outcome.LAPSED:
                 self._wait(piece, self._settings.held_look_ms, Outcome.HELD)
             else:

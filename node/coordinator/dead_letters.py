@@ -58,7 +58,7 @@ def _message(piece: TaskSlice, at: int) -> bytes:
     """Returns the message to park for the task at position ``at`` of the piece."""
     if isinstance(piece.batch, UndecodableBatch):
         return piece.batch.raw
-    batch = piece.batch.part(piece.at + at, 1)
+    batch = piece.part(at, 1).own_batch
     # A delayed task that gets here was due. If it is appended again, it must not wait a second time. Its message
     # may still name a later due time, if the task was rescheduled to an earlier one.
     return encode_task(enqueued(batch) if batch.due_ms else batch)
@@ -109,7 +109,8 @@ def notices(
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
     keys = tuple(
-        f"oncekeeper/{kind}/{task}/{piece.partition}/{at}" for at, task in enumerate(ids, piece.offset)
+        f"oncekeeper/{kind}/{task}/{piece.partition}/{at}"
+        for at, task in zip(piece.offsets, ids, strict=True)
     )
     letters = (
         {"id": task, "handler": piece.batch.handler, "arguments": msgspec.Raw(body), "reason": reason}

@@ -170,10 +170,13 @@ class Delays:
         if not self._partitions.is_ours(piece):
             return
         if piece.row is None:
-            self._to_defer.append((piece, due_ms))
-            self.tasks += piece.count
+            self._defer(piece, due_ms)
         else:
             self._to_move.append((piece, -(-due_ms // _MOVE_STEP_MS) * _MOVE_STEP_MS))
+
+    def _defer(self, piece: TaskSlice, due_ms: int) -> None:
+        self._to_defer += [(part, due_ms) for part in piece.unjoined()]
+        self.tasks += piece.count
 
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets the piece wait in the store until its queue is resumed.
@@ -215,8 +218,7 @@ class Delays:
         if not self._partitions.is_ours(piece):
             return
         if piece.row is None:
-            self._to_defer.append((piece, due_ms))
-            self.tasks += piece.count
+            self._defer(piece, due_ms)
         elif piece.row.due_ms == due_ms:
             # The queue was resumed and is paused again, for example: the row in the store is still right.
             self._due_queue.left(piece.row, piece.offset, piece.count)

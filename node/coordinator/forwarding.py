@@ -53,7 +53,8 @@ class Forwarding:
             return False
         piece.enter(State.FORWARDING)
         self.tasks += piece.count
-        self._waiting.append((places[next(self._turns) % len(places)], piece))
+        place = places[next(self._turns) % len(places)]
+        self._waiting += [(place, part) for part in piece.unjoined()]
         return True
 
     def _places(self, queue: str) -> list[int]:

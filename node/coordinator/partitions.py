@@ -171,7 +171,9 @@ class Partitions:
         """The ledger has these tasks executed, dead or cancelled, or they were parked: the position may pass."""
         piece.enter(State.PASSED)
         if self.is_ours(piece):
-            self._owned[piece.partition].offsets.settle(piece.offset, piece.count)
+            offsets = self._owned[piece.partition].offsets
+            for first, count in piece.places():
+                offsets.settle(first, count)
 
     def passed(self, number: int, gap: Gap) -> None:
         """Counts a gap in the log as settled: no task was written at these offsets, or they were deleted."""

@@ -2,6 +2,7 @@
 
 A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
 coordinator's work grows with the number of slices, not of tasks, and it touches a body only when a worker gets it.
+Tasks that were submitted one by one are joined into slices (joining.py).
 
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
@@ -10,13 +11,13 @@ because ``slice`` is a word of Python.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import ClassVar, Final, TypeVar
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import Delayed
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
@@ -122,6 +123,24 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self._ids
 
     @property
+    def offsets(self) -> Sequence[int]:
+        """The offset of each task."""
+        return range(self.offset, self.offset + self.count)
+
+    @property
+    def end(self) -> int:
+        """The offset behind the highest one."""
+        return self.offset + self.count
+
+    def places(self) -> Sequence[tuple[int, int]]:
+        """Returns the offsets as runs: (first, count)."""
+        return ((self.offset, self.count),)
+
+    def unjoined(self) -> Sequence[TaskSlice]:
+        """Returns the same tasks in slices of which each has one header and neighbouring offsets."""
+        return (self,)
+
+    @property
     def own_batch(self) -> TaskBatch:
         """A batch that has only the tasks of the piece."""
         return self.batch.part(self.at, self.count)
@@ -170,6 +189,56 @@ class TaskSlice(msgspec.Struct, eq=False):
     def __repr__(self) -> str:
         return (
             f"TaskSlice({self.partition}@{self.offset}+{self.count} {self.batch.handler} {self.state.name})"
+        )
+
+
+class JoinedSlice(TaskSlice, kw_only=True):
+    """Two or more tasks that were submitted one by one.
+
+    ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
+    and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
+    part with one task is a usual slice again, with the header that the task has in the log.
+    """
+
+    members: list[TaskSlice]
+    """Each task as it was read, in the order of ``ids``. They never change."""
+
+    @property
+    def offsets(self) -> Sequence[int]:
+        return [member.offset for member in self.members]
+
+    @property
+    def end(self) -> int:
+        return max(self.offsets) + 1
+
+    def places(self) -> Sequence[tuple[int, int]]:
+        offsets = self.offsets
+        if max(offsets) - self.offset + 1 == self.count:
+            return ((self.offset, self.count),)
+        return ids_of(sorted(offsets)).runs
+
+    def unjoined(self) -> Sequence[TaskSlice]:
+        return sorted((self.part(at, 1) for at in range(self.count)), key=lambda part: part.offset)
+
+    @property
+    def own_batch(self) -> TaskBatch:
+        raise TypeError(f"the tasks of {self} have no common header")
+
+    def part(self, at: int, count: int) -> TaskSlice:
+        if count == self.count:
+            return self
+        if count == 1:
+            return msgspec.structs.replace(
+                self.members[at],
+                state=self.state,
+                turn=self.turn,
+                is_sure=self.is_sure,
+                is_apart=self.is_apart,
+            )
+        members = self.members[at : at + count]
+        offset = min([member.offset for member in members])
+        return msgspec.structs.replace(
+            self, offset=offset, at=self.at + at, count=count, members=members, _ids=None
         )
 
 

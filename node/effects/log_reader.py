@@ -11,9 +11,11 @@ from attrs import define, field
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
-from oncekeeper.log.port import Fetched, Item, bytes_of
+from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
+from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
+from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.ports import GuardPart, LogPart, ReadSpan, RecordsPart
 
 _log = logging.getLogger("oncekeeper.node")
@@ -35,7 +37,9 @@ class LogReader:
     _records: RecordsPart
     _notes: dict[str, str]
     _wants: Callable[[m.Read], bool]
-    _feed: Callable[[m.Event], None]
+    _feed: Callable[..., None]
+    _pacer: WakePacer
+    _answers: list[m.WasRead] = field(factory=list, init=False)
     _locked: set[int] = field(factory=set, init=False)  # partitions whose next task needs a missing key
     _rests: bool = field(default=False, init=False)  # a large read has just held up the event loop
 
@@ -84,11 +88,20 @@ class LogReader:
         if size >= ROW_BYTES_MAX and not self._rests:
             self._rests = True
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)
-        # A read of a few small tasks came to the end, because it stayed below its limits: then the next one waits
+        # A read came to the end if it stayed far below its limits: then the next one waits
         # until a node wakes us. (A very large row may end it early all the same. Then the node finds the rest when
         # it looks again after LOOK_MS of node/node.py.)
-        exhausted = tasks < min(SMALL_READ_TASKS, effect.tasks_max) and size < ROW_BYTES_MAX
-        self._feed(m.WasRead(effect.partition, effect.epoch, tuple(items), next_offset, exhausted))
+        few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
+        exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
+        self._pacer.has_read(len(items))
+        if not self._answers:
+            asyncio.get_running_loop().call_soon(self._answer)
+        self._answers.append(m.WasRead(effect.partition, effect.epoch, tuple(items), next_offset, exhausted))
+
+    def _answer(self) -> None:
+        """Feeds all reads of one turn of the event loop together, so that their tasks share a claim."""
+        answers, self._answers = self._answers, []
+        self._feed(*answers)
 
     def _has_rested(self) -> None:
         self._rests = False

@@ -88,10 +88,10 @@ class Performer:
     _tick_at_ms = 0
     _tick_soon = False
 
-    def feed(self, event: m.Event) -> None:
-        """Gives an event to the coordinator, and performs its effects.
+    def feed(self, *events: m.Event) -> None:
+        """Gives events to the coordinator, and performs its effects.
         Events that these cause are handled in turn."""
-        self._events.append(event)
+        self._events.extend(events)
         if self._feeding:
             return
         self._feeding = True
@@ -99,10 +99,8 @@ class Performer:
             # Catch every error here, also when the event loop called us. Otherwise the node would handle no
             # events any more, but still send heartbeats.
             while self._events and not self._deaf:
-                effects = self._coordinator.on(
-                    self._events.popleft(), self._clock.lease_ms(), self._clock.wall_ms()
-                )
-                for effect in effects:
+                event, now_ms, wall_ms = self._events.popleft(), self._clock.lease_ms(), self._clock.wall_ms()
+                for effect in self._coordinator.on(event, now_ms, wall_ms, is_last=not self._events):
                     self._perform(effect)
         except Exception as error:  # noqa: BLE001 - after any error the node stops and is started again
             self._on_failed(error)

@@ -231,10 +231,7 @@ class StallWatch:
             if line in lines or self._is_stopped(line[0]) or limit_in_the_way(ledger, *line):
                 continue
             near = by_partition.get(first.partition, ())
-            if not any(
-                each.offset < first.offset + first.count and first.offset < each.offset + each.count
-                for each in near
-            ):
+            if not any(each.offset < first.end and first.offset < each.end for each in near):
                 yield self._group((first.partition, first.offset), [first], State.READY)
 
 

@@ -141,7 +141,7 @@ def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _
         span.newest_ms = max(span.newest_ms, batch.submitted_ms)
         span.count += piece.count
         span.first.setdefault(partition, piece.offset)
-        span.ends[partition] = max(span.ends.get(partition, 0), piece.offset + piece.count)
+        span.ends[partition] = max(span.ends.get(partition, 0), piece.end)
     return spans
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from operator import attrgetter
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -64,8 +64,9 @@ _STATE_FOLLOWS = "\ttracestate="
 """A message has its ``tracestate`` at the end of ``submitted_by``. Release 0.1.0 would refuse a field of its own,
 but it keeps this text, also when it writes the task again."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
-TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MS
 _EXPLAINED_CHARS = 300  # the most that an error quotes of a wrong message
 
 
@@ -179,6 +180,25 @@ class _Row(_Header, kw_only=True):
     bodies: list[msgspec.Raw]
 
 
+class _SingleRow(msgspec.Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
+    """A row with one task that waits for nothing."""
+
+    v: Literal[1]
+    queue: str
+    handler: str
+    id: str = ""
+    count: Literal[0, 1] = 0
+    ids: tuple[str] | msgspec.UnsetType = msgspec.UNSET
+    keys: tuple[str] | msgspec.UnsetType = msgspec.UNSET
+    due: None = None
+    ttr_ms: int = 0
+    attempt: int = 1
+    traceparent: str | None = None
+    submitted: Annotated[datetime, msgspec.Meta(tz=True)]
+    submitted_by: str | None = None
+    bodies: tuple[msgspec.Raw]
+
+
 UNDECODABLE = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
 """What decoding JSON raises: RecursionError for a thousand nested brackets, UnicodeDecodeError for text that is not
 UTF-8."""
@@ -192,6 +212,7 @@ _Fields = msgspec.defstruct(
 )
 _decode_fields = msgspec.json.Decoder(_Fields).decode
 _decode_row = msgspec.json.Decoder(_Row).decode
+_decode_single = msgspec.json.Decoder(_SingleRow).decode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_header = msgspec.json.Decoder(_Header).decode
 
@@ -228,7 +249,7 @@ def parse_time(text: str | None, field: str) -> int:
         raise InvalidTask(field, f"must name its time zone (a Z at the end for UTC), not {quoted(text)}")
     # Compare in UTC. In a western time zone, the last hours of 9999 are in the year 10000 of UTC, which time_text()
     # cannot write.
-    if not 0 < (epoch_ms := (time - _EPOCH) // timedelta(milliseconds=1)) <= TIME_MS_MAX:
+    if not 0 < (epoch_ms := (time - _EPOCH) // _MS) <= TIME_MS_MAX:
         raise InvalidTask(field, f"must lie after 1970 and before 10000, not {quoted(text)}")
     return epoch_ms
 
@@ -611,6 +632,40 @@ def decode_batch(raw: bytes) -> TaskBatch:
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "message")) from None
     return _batch(row, tuple(map(bytes, row.bodies)))
+
+
+def decode_single(raw: bytes) -> TaskBatch | None:
+    """A quicker ``decode_batch`` for the usual row of a single submit. Returns None for all other texts."""
+    try:
+        row = _decode_single(raw)
+        task_id = parse_id(row.ids[0] if row.ids else row.id)
+    except (*UNDECODABLE, ValueError):
+        return None
+    if row.ids and isinstance(task_id, bytes):
+        ids = Ids((), (task_id,))
+    elif row.count and isinstance(task_id, int) and not row.keys:
+        ids = Ids(((task_id, 1),))
+    else:
+        return None
+    submitted_ms = (row.submitted - _EPOCH) // _MS
+    if not 0 < submitted_ms <= TIME_MS_MAX:
+        return None
+    submitted_by, tracestate = row.submitted_by or "", ""
+    if _STATE_FOLLOWS in submitted_by:
+        submitted_by, tracestate = _split_state(submitted_by)
+    return TaskBatch(
+        queue=row.queue,
+        handler=row.handler,
+        ids=ids,
+        bodies=(bytes(row.bodies[0]),),
+        ttr_ms=row.ttr_ms,
+        attempt=row.attempt,
+        keys=row.keys or (),
+        traceparent=row.traceparent or "",
+        submitted_ms=submitted_ms,
+        submitted_by=submitted_by,
+        tracestate=tracestate,
+    )
 
 
 def decode_row(raw: bytes) -> tuple[TaskBatch, dict[int, str]]:

@@ -95,6 +95,7 @@ RUNS = {
         1,
         set(),
     ),
+    "single submits come in bursts": (Options(bursts=True), 4, {"single submits joined"}),
     "members change": (Options(members=True), 9, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (Options(fault="crowd"), 2, {"crowd is answered"}),
     "firing is cut short": (Options(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),

@@ -18,12 +18,13 @@ from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.coordinator import coordinator, partitions
+from oncekeeper.node.coordinator import coordinator, joining, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import DueQueue
 from oncekeeper.node.coordinator.resumed import ResumedTasks
+from oncekeeper.node.coordinator.slices import JoinedSlice
 from oncekeeper.node.coordinator.suspects import Suspects
 from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
@@ -148,6 +149,18 @@ PLANTS = (
         ),
     ),
     Plant(
+        "joined-passes-its-neighbours",
+        "a part of a joined slice lets the position pass the offsets behind its first task, not its own ones",
+        edit(JoinedSlice, "places", "if max(offsets) - self.offset + 1 == self.count:", "if True:"),
+        {"bursts": True},
+    ),
+    Plant(
+        "joined-across-handlers",
+        "single submits of different handlers are joined, and all get the handler of the first",
+        functools.partial(replaced, joining, "_options_of", lambda batch: batch.queue),
+        {"bursts": True},
+    ),
+    Plant(
         "bloom-is-proof",
         "a positive of the Bloom filter is taken for proof that a key was executed",
         functools.partial(
@@ -267,7 +280,7 @@ PLANTS = (
             "    if word.fact is Fact.NEVER_STARTED and suspect.testified:",
             "if False:",
         ),
-        {"fault": "witness comes back"},
+        {"fault": "judge comes back"},
     ),
     Plant(
         "copied-journals-believed",

@@ -54,6 +54,7 @@ from oncekeeper.message.envelope import (
     BATCH_TASKS_MAX,
     TaskBatch,
     decode_row,
+    decode_single,
     decode_task,
     encode_parts,
     encode_task,
@@ -286,7 +287,7 @@ class TableLog:
             base = place & OFFSETS
             if base + count <= offset:
                 continue
-            start = max(base, offset)
+            start = base if base >= offset else offset  # this loop may run for each task, and max() is slow
             tasks += base + count - start
             size += len(message)
             if found and (tasks > tasks_max or size > bytes_max):
@@ -504,6 +505,8 @@ class TableLog:
             batch, wrong = self._decoded(crc, message, count)
         except InvalidTask as error:
             return [Undecodable(partition, start, end - start, message, str(error))]
+        if start == base and not wrong:
+            return [Fetched(partition, base, batch, stored_ms)]
         items: list[Item] = []
         for bad in (*(base + at for at in wrong if base + at >= start), end):
             if start < bad:
@@ -521,7 +524,10 @@ class TableLog:
         """Returns what ``decode_row`` does. Raises InvalidTask or KeyMissing."""
         if google_crc32c.value(message) != crc:
             raise InvalidTask("message", f"its checksum is not {crc:08x}: the log is damaged")
-        batch, wrong = decode_row(self.ring.open(message))
+        text = self.ring.open(message)
+        if count == 1 and (single := decode_single(text)) is not None:
+            return single, {}
+        batch, wrong = decode_row(text)
         if count not in (None, len(batch)):
             raise InvalidTask("count", f"{len(batch)} tasks stand where {count} were announced")
         return batch, wrong

@@ -32,6 +32,7 @@ from oncekeeper.message.envelope import (
     TaskBatch,
     batches_of,
     decode_batch,
+    decode_single,
     decode_task,
     encode_batch,
     encode_task,
@@ -339,3 +340,50 @@ def test_a_tracestate_that_is_no_header_of_http_is_not_passed_on(state: str) -> 
     by = f"me\ttracestate={state}"
     message = validate_message(json.dumps(GOOD | {"submitted_by": by}).encode())
     assert (message.submitted_by, message.tracestate) == (by, "")
+
+
+_SINGLE = {
+    "v": 1,
+    "queue": "q",
+    "handler": "h",
+    "submitted": "2026-01-31T12:00:00.123Z",
+    "bodies": [{"a": 1}],
+}
+_KEY = "k" + "ab" * 16
+_VALUES = [None, 0, 1, 2, "", "7", _KEY, [], ["7"], [_KEY], [{}, {}], "run", "a\ttracestate=b=c", TRACE]
+_VALUES += [
+    "1970-01-01T00:00:00Z",
+    "2026-01-31T12:00:00",
+    "9999-12-31T23:00:00-05:00",
+    "2026-05-06T07:08:09+02:00",
+]
+_NAMES = [
+    *_SINGLE,
+    "id",
+    "count",
+    "ids",
+    "key",
+    "keys",
+    "due",
+    "then",
+    "after",
+    "if_fails",
+    "ttr_ms",
+    "attempt",
+]
+
+
+@pytest.mark.parametrize("ids", [{"id": "7", "count": 1}, {"ids": [_KEY]}, {"ids": [_KEY], "keys": ["a"]}])
+def test_the_quick_way_decodes_a_single_submit_as_the_usual_way_does_or_not_at_all(ids: dict[str, Any]):
+    usual = json.dumps(_SINGLE | ids).encode()
+    assert decode_single(usual) == decode_batch(usual)
+    for name in (*_NAMES, "traceparent", "submitted_by"):
+        for value in _VALUES:
+            raw = json.dumps(_SINGLE | ids | {name: value}).encode()
+            if (single := decode_single(raw)) is not None:
+                assert single == decode_batch(raw), raw
+
+
+def test_the_quick_way_takes_what_a_client_stores():
+    row = TaskBatch(handler="h", ids=Ids(((7, 1),)), bodies=(b"{}",), submitted_ms=5, tracestate="a=b")
+    assert decode_single(encode_batch(row)) == row

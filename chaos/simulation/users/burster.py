@@ -1,0 +1,68 @@
+"""Programs that submit single tasks in bursts, so that nodes join them (node/coordinator/joining.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.workload import POLICY
+from oncekeeper.chaos.simulation.world import PARTITIONS
+from oncekeeper.dedup.ids import TaskId, ids_of
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.raft.ledger.commands import AllocateIds
+
+BURSTS_MAX = 4
+PROGRAMS = 3
+
+
+class Burster:
+    quiet = True  # nothing that it did makes new tasks after its end
+
+    def __init__(self, clients: Clients, seed: int) -> None:
+        self.clients = clients
+        self.random = Random(seed)
+
+    async def work(self) -> None:
+        world, draw = self.clients.world, self.random
+        for _ in range(BURSTS_MAX):
+            await asyncio.sleep(0.25 * world.healed_s * draw.random())
+            if world.scheduler.now >= world.healed_s - 0.5:
+                return
+            ids = await self._ids(draw.randrange(2, 5))
+            self._store(ids)
+            if draw.random() < 0.3:
+                await self.clients.cancel(draw.choice(ids))
+
+    async def _ids(self, each: int) -> list[TaskId]:
+        """Returns the ids of programs that take turns. Each counts up in a range of its own."""
+        count = PROGRAMS * each
+        try:
+            answers = await self.clients.ask(lambda face: face.propose((AllocateIds(count),), 1500))
+        except Unreached:
+            return [self.random.randbytes(16) for _ in range(count)]
+        return [answers[0].start + program * each + at for at in range(each) for program in range(PROGRAMS)]
+
+    def _store(self, ids: list[TaskId]) -> None:
+        """Stores the tasks in one partition. Most have the same handler, and one may be there twice."""
+        world, draw = self.clients.world, self.random
+        judge, wall_ms = world.judge, self.clients.loop.clock.wall_ms()
+        partition, names = draw.randrange(PARTITIONS), draw.sample(self.clients.names, 2)
+        rows = []
+        for task_id in ids:
+            name = names[draw.random() < 0.2]
+            row = TaskBatch(handler=name, ids=ids_of([task_id]), bodies=(b"{}",), submitted_ms=wall_ms)
+            rows.append((partition, row))
+            judge.note("client", "SUBMIT", task_id, name)
+            judge.history.submit(row.ids, POLICY[name], acknowledged=True, t_ns=judge.t_ns)
+        if draw.random() < 0.3:
+            rows.append(draw.choice(rows))
+        world.burst_ids.update(ids)
+        world.seen_appended(lambda: world.log.append_to(rows))
+        world.wake(frozenset({partition}))
+
+    async def end(self) -> None:
+        """Does nothing: its tasks end like all others."""
+
+    async def guard(self) -> None:
+        """Does nothing, as ``end``."""

@@ -1,0 +1,124 @@
+"""Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
+
+Each single submit is a row of the log, with a header of its own. Rows of one read are joined if they differ only
+in id, key, body, and in when and by whom they were submitted. The ledger, the work journal and the history pay for
+each run of ids. Each program counts its ids up, so a joined slice has its tasks in the order of their ids. Keyed
+tasks stay in the order of the log.
+
+Nobody must see that tasks were joined:
+
+- each task keeps its header and its offset (``JoinedSlice`` in slices.py);
+- only tasks that were stored at nearly the same time change places;
+- the second copy of a task is not joined, so it stays behind the first one;
+- tasks are not joined if their own times decide what happens to them: delayed ones, dependents, and those of lines
+  for which ``may_join`` says no.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
+
+WINDOW_MS = 50
+"""Tasks are joined if they were stored within this time."""
+AGE_PART = 8
+"""Old tasks are also joined if they were stored within this part of their age."""
+JOINED_TASKS_MAX = 1024
+HEAVY_BYTES_MAX = 1 << 20
+"""Of the bodies of a joined slice, as of a row of the log: one message to a worker may carry all of them."""
+
+_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "traceparent", "tracestate")
+
+
+class _Group(msgspec.Struct):
+    """The tasks that become one slice."""
+
+    members: dict[TaskId, TaskSlice]
+    from_ms: int
+    until_ms: int
+    weight: int = 0
+
+
+def join(
+    pieces: Sequence[TaskSlice], wall_ms: int, may_join: Callable[[TaskSlice], bool]
+) -> Iterator[TaskSlice]:
+    """Yields the pieces of one read, joined where possible. A joined slice stands where its first task stood.
+
+    ``may_join`` is asked about the first task of each slice.
+    """
+    if len(pieces) < 2:
+        yield from pieces
+        return
+    found: list[TaskSlice | _Group] = []
+    groups: dict[object, _Group] = {}
+    seen: set[TaskId] = set()
+    for piece in pieces:
+        batch = piece.batch
+        ids = batch.ids
+        if len(batch.bodies) > 1 or batch.due_ms or batch.after.runs or batch.after.keys:
+            seen.update(ids.keys)  # copies without a key are equal, so their order does not matter
+            found.append(piece)
+            continue
+        task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
+        if task_id in seen:
+            found.append(piece)
+            continue
+        seen.add(task_id)
+        alike = _options_of(batch), not ids.keys, not piece.weight
+        group = groups.get(alike)
+        if (
+            group is None
+            or not group.from_ms <= piece.ready_ms <= group.until_ms
+            or len(group.members) >= JOINED_TASKS_MAX
+            or group.weight + piece.weight > HEAVY_BYTES_MAX
+        ):
+            if not may_join(piece):
+                groups.pop(alike, None)
+                found.append(piece)
+                continue
+            window_ms = max(WINDOW_MS, (wall_ms - piece.ready_ms) // AGE_PART)
+            # A writer reads the clock before it gets its turn, so the times in a partition may go back a little.
+            group = groups[alike] = _Group({}, piece.ready_ms - WINDOW_MS, piece.ready_ms + window_ms)
+            found.append(group)
+        group.members[task_id] = piece
+        group.weight += piece.weight
+    for each in found:
+        yield _joined(each) if isinstance(each, _Group) else each
+
+
+def _joined(group: _Group) -> TaskSlice:
+    first = next(iter(group.members.values()))
+    if len(group.members) == 1:
+        return first
+    if first.batch.ids.keys:
+        members = list(group.members.values())
+        ids = Ids((), tuple([member.batch.ids.keys[0] for member in members]))
+    else:
+        numbers = sorted(group.members)
+        members = [group.members[number] for number in numbers]
+        ids = ids_of(numbers)
+    batch = msgspec.structs.replace(
+        first.batch,
+        ids=ids,
+        bodies=tuple([member.batch.bodies[0] for member in members]),
+        keys=(),
+        # The newest time: a front of the log's reach that covers it covers all (node/session/reach.py).
+        submitted_ms=max([member.batch.submitted_ms for member in members]),
+        submitted_by="",
+    )
+    return JoinedSlice(
+        first.partition,
+        first.epoch,
+        first.offset,
+        batch,
+        0,
+        len(members),
+        ready_ms=first.ready_ms,
+        weight=group.weight,
+        members=members,
+    )

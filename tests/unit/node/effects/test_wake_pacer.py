@@ -1,0 +1,43 @@
+import asyncio
+
+from oncekeeper.node.effects.wake_pacer import WakePacer
+
+
+class StillClock:
+    now_ms = 5_000.0
+
+    def monotonic_ms(self) -> float:
+        return self.now_ms
+
+
+async def test_a_node_with_two_hundred_tasks_a_second_never_waits():
+    clock, woken = StillClock(), []
+    pacer = WakePacer(clock, woken.append)
+    for number in range(1, 1000):
+        clock.now_ms += 5
+        pacer.has_read(1)
+        pacer.woken(frozenset({1}))
+        assert len(woken) == number
+
+
+async def test_a_busy_node_is_woken_once_for_all_that_has_grown_meanwhile():
+    woken = asyncio.Queue()
+    pacer = WakePacer(StillClock(), woken.put_nowait)
+    for named, told in (([{1}, {2}, {1}], {1, 2}), ([{3}, None, {4}], None), ([{5}], {5})):
+        pacer.has_read(500)
+        for partitions in named:
+            pacer.woken(partitions and frozenset(partitions))
+        assert woken.empty()
+        assert await woken.get() == told
+
+
+async def test_the_first_task_after_a_backlog_and_a_pause_does_not_wait():
+    clock, woken = StillClock(), []
+    pacer = WakePacer(clock, woken.append)
+    pacer.has_read(100_000)
+    clock.now_ms += 10
+    pacer.woken(frozenset({1}))
+    clock.now_ms += 400
+    pacer.has_read(1)
+    pacer.woken(frozenset({2}))
+    assert woken == [{1}, {2}]
