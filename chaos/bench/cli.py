@@ -13,6 +13,8 @@ from oncekeeper.cli.options import JsonOption
 from oncekeeper.cli.output import BAD_USAGE, DONE, CliError, note, print_json, print_table
 
 TASKS_MIN, TASKS_MAX = 100, 10_000_000
+SECONDS_MIN, SECONDS_MAX = 0.1, 600
+ROUNDS_MAX = 100
 
 
 def bench(
@@ -23,11 +25,31 @@ def bench(
         list[str] | None,
         typer.Option("--only", help="Measure this alone; may be given again. See the table's first column."),
     ] = None,
+    case: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--case",
+            help="Measure this case of live traffic alone; may be given again: rest, paced, one, eight, keys, "
+            "many, threads, coroutines, http, results, backlog, outage.",
+        ),
+    ] = None,
+    seconds: Annotated[
+        float | None,
+        typer.Option(
+            "--seconds", help="How long the programs submit in a case of live traffic; by default 3."
+        ),
+    ] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            "--rounds", help="A rate is the median of so many; by default 1 for live, and 3 for tasks."
+        ),
+    ] = None,
     nodes: Annotated[int, typer.Option("--nodes", help="How many nodes the cluster has.")] = 3,
     voters: Annotated[
         int, typer.Option("--voters", help="So many of them vote at most. The others observe.")
     ] = 9,
-    quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in under a minute.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in about a minute.")] = False,
     dir: Annotated[
         Path | None, typer.Option("--dir", help="Work there, and keep it; by default a temporary directory.")
     ] = None,
@@ -46,14 +68,19 @@ def bench(
     json: JsonOption = False,
 ) -> int:
     """Measure speed, latency, failover and memory of real nodes on this machine."""
+    from oncekeeper.chaos.bench.live.cases import CASES
     from oncekeeper.chaos.bench.measure import BenchPlan
     from oncekeeper.chaos.bench.measure import quick as less
-    from oncekeeper.chaos.bench.run import GROUPS, REPLACED, run_bench
+    from oncekeeper.chaos.bench.run import GROUPS, LIVE, REPLACED, run_bench
     from oncekeeper.chaos.local_kafka.trial import check_log
     from oncekeeper.node.cluster.directory import check_nodes
 
     if not TASKS_MIN <= tasks <= TASKS_MAX:
         raise CliError(f"tasks={tasks} must be from {TASKS_MIN:,} to {TASKS_MAX:,}", BAD_USAGE)
+    if seconds is not None and not SECONDS_MIN <= seconds <= SECONDS_MAX:
+        raise CliError(f"seconds={seconds:g} must be from {SECONDS_MIN} to {SECONDS_MAX}", BAD_USAGE)
+    if rounds is not None and not 1 <= rounds <= ROUNDS_MAX:
+        raise CliError(f"rounds={rounds} must be from 1 to {ROUNDS_MAX}", BAD_USAGE)
     check_nodes(nodes, voters)
     check_log(log)
     for name in REPLACED.keys() & set(only or ()):
@@ -64,12 +91,22 @@ def bench(
     unknown = sorted(set(only) - set(GROUPS))
     if unknown:
         raise CliError(f"only={unknown[0]} is none of {', '.join(GROUPS)}", BAD_USAGE)
+    if unknown := sorted(set(case or ()) - set(CASES)):
+        raise CliError(f"case={unknown[0]} is none of {', '.join(CASES)}", BAD_USAGE)
+    if case:
+        only.append(LIVE)
     if dir is not None and dir.exists() and not dir.is_dir():
         raise CliError(f"dir={dir} is not a directory", BAD_USAGE)
     home = (dir or Path(tempfile.gettempdir())).absolute()
-    plan = BenchPlan(home, log=log, encrypts=encrypt, nodes=nodes, voters=voters, tasks=tasks)
+    plan = BenchPlan(
+        home, log=log, encrypts=encrypt, nodes=nodes, voters=voters, tasks=tasks, cases=tuple(case or ())
+    )
     if quick:
         plan = dataclasses.replace(plan, **less(plan))
+    if seconds is not None:
+        plan = dataclasses.replace(plan, live_s=seconds)
+    if rounds is not None:
+        plan = dataclasses.replace(plan, rounds=rounds, live_rounds=rounds)
     report = (lambda text: None) if json else lambda text: note(f"… {text}")
     result = run_bench(plan, frozenset(only or GROUPS), report, keep=dir is not None)
     if json:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import os
 
-from oncekeeper.chaos.bench import app as bench_app
-from oncekeeper.chaos.bench.app import EFFECTS, NUMBER, START, STARTS
+from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, START, STARTS, home
 from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.cli.output import CliError
+
+
+class Inexact(CliError):
+    """Tasks were lost, or took effect twice, so the figures are worthless."""
 
 
 def effects() -> int:
@@ -16,7 +20,7 @@ def effects() -> int:
 
 def starts(skip: int = 0) -> list[tuple[int, int, int]]:
     """Returns (number, submitted_ns, started_ns) for all tasks that have started, without the first ones."""
-    path = bench_app.home() / STARTS
+    path = home() / STARTS
     if not path.exists():
         return []
     content = path.read_bytes()[skip * START.size :]
@@ -34,6 +38,6 @@ def wait_for_starts(count: int, seconds: float) -> None:
 
 def _size(name: str) -> int:
     try:
-        return os.stat(bench_app.home() / name).st_size
+        return os.stat(home() / name).st_size
     except FileNotFoundError:
         return 0

@@ -32,6 +32,9 @@ class BenchPlan:
     encrypts: bool = False
     nodes: int = 3
     voters: int = 9
+    cases: tuple[str, ...] = ()  # of live traffic; empty: all
+    live_s: float = 3.0
+    live_rounds: int = 1
     tasks: int = 200_000
     rounds: int = 3
     latency_s: float = 5.0
@@ -49,6 +52,7 @@ class BenchPlan:
 def quick(plan: BenchPlan) -> dict[str, Any]:
     """Returns the smaller numbers of a quick run."""
     return {
+        "live_s": 0.5,
         "tasks": min(plan.tasks, 50_000),
         "rounds": 1,
         "latency_s": 2.0,

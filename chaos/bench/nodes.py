@@ -29,13 +29,28 @@ ASK_TIMES = 5
 
 
 class BenchNodes(NodeProcesses):
-    def __init__(self, cluster: ClusterDirectory) -> None:
+    def __init__(self, cluster: ClusterDirectory, app: str) -> None:
         super().__init__(cluster)
+        self._app = app
         self.api: Api = connect_directory(cluster.dir)
 
     @property
     def pids(self) -> dict[str, int]:
         return {name: process.pid for name, process in self.processes.items()}
+
+    def living_pids(self) -> list[int]:
+        self.refuse_ends()
+        return list(self.pids.values())
+
+    def start(self) -> None:
+        for name in self.names:
+            self.start_node(name, {"app": self._app})
+
+    def wait_for_work(self, is_kafka: bool) -> None:
+        """Waits until every node takes its share of the tasks."""
+        self.ready()
+        if is_kafka:
+            self.shared()
 
     def close(self) -> None:
         """Stops all nodes, and kills them if they take too long."""
@@ -84,17 +99,19 @@ class BenchNodes(NodeProcesses):
         return [row for _, row in answers if row is not None]
 
 
-@contextmanager
-def running_nodes(
-    home: Path, log_settings: Mapping[str, object], count: int = 3, voters: int = 9
-) -> Iterator[BenchNodes]:
+def new_cluster(home: Path, log_settings: Mapping[str, object], count: int, voters: int) -> ClusterDirectory:
     root = Path(oncekeeper.__file__).resolve().parents[1]
     cluster = create(home, nodes=count, voters=voters, app=APP, app_dir=root, log_settings=log_settings)
     open_log(cluster)
-    nodes = BenchNodes(cluster)
+    return cluster
+
+
+@contextmanager
+def running_nodes(cluster: ClusterDirectory, is_kafka: bool, app: str = APP) -> Iterator[BenchNodes]:
+    nodes = BenchNodes(cluster, app)
     try:
-        for name in nodes.cluster.peers:
-            nodes.start_node(name)
+        nodes.start()
+        nodes.wait_for_work(is_kafka)
         yield nodes
     finally:
         nodes.close()

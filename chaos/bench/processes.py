@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,6 +47,15 @@ def children(pid: int) -> list[int]:
     return found
 
 
+def family(roots: Iterable[int]) -> list[int]:
+    """Returns these pids, and those of all their descendants."""
+    found = list(roots)
+    for pid in found:
+        with suppress(OSError):  # it, or one of its threads, has just ended
+            found += children(pid)
+    return found
+
+
 def kinds(node_pids: Iterable[int]) -> dict[str, list[int]]:
     """Returns the pids of the nodes, and of their workers with the reapers."""
     found: dict[str, list[int]] = {"nodes": [], "workers": []}
@@ -80,6 +91,23 @@ def machine() -> dict[str, object]:
         "memory_gb": round(total / (1 << 30), 1),
         "kernel": f"{system.sysname} {system.release}",
     }
+
+
+def machine_cpu_s() -> float:
+    """Returns a counter of the processor time that the whole machine has used.
+
+    It is the time that the cores were not idle. The kernel measures idle time exactly, but only samples user and
+    system time, which is too rough for a light load.
+    """
+    lines = [line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu")]
+    idle, waiting_for_disk = map(int, lines[0][4:6])
+    return time.monotonic() * (len(lines) - 1) - (idle + waiting_for_disk) / TICKS_PER_S
+
+
+def machine_written() -> int:
+    """Returns the bytes that were written to the machine's disks. Partitions and volumes do not count again."""
+    disks = Path("/sys/block").glob("*/device")
+    return sum(int(disk.with_name("stat").read_text().split()[6]) * 512 for disk in disks)
 
 
 def load() -> float:

@@ -16,9 +16,11 @@ from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
 from oncekeeper.chaos.bench.failover import failover
 from oncekeeper.chaos.bench.latency import at_rest, latency
+from oncekeeper.chaos.bench.live.group import APP as LIVE_APP
+from oncekeeper.chaos.bench.live.group import live
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.memory import executed_set
-from oncekeeper.chaos.bench.nodes import BenchNodes, running_nodes
+from oncekeeper.chaos.bench.nodes import BenchNodes, new_cluster, running_nodes
 from oncekeeper.chaos.bench.processes import load, machine
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
@@ -37,7 +39,8 @@ ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {
 }
 """The groups that are measured on one cluster, one after the other."""
 MEMORY = "memory"  # needs no cluster
-GROUPS = (*ON_NODES, MEMORY)
+LIVE = "live"  # its nodes run an application of its own
+GROUPS = (LIVE, *ON_NODES, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -88,24 +91,33 @@ def run_bench(
 
 
 def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]) -> Iterator[BenchRow]:
-    if groups & ON_NODES.keys():
-        settings = {"log": plan.log}
-        if plan.encrypts:
-            write_atomically(plan.home / "keys", secrets.token_hex(KEY_BYTES), mode=0o600)
-            settings["encryption_keys"] = f"file:{plan.home / 'keys'}"
-        with running_nodes(plan.home / "cluster", settings, count=plan.nodes, voters=plan.voters) as nodes:
-            nodes.ready()
-            if plan.is_kafka:
-                nodes.shared()
-            for group, measure in ON_NODES.items():
-                if group in groups:
-                    report(group)
-                    with Client(nodes.cluster.dir) as client:
-                        bench_app.app.use(client)
-                        yield from _named(group, measure(plan, nodes))
+    if groups - {MEMORY}:
+        yield from _rows_of_nodes(plan, groups, report)
     if MEMORY in groups:
         report(MEMORY)
         yield from _named(MEMORY, executed_set(plan))
+
+
+def _rows_of_nodes(
+    plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]
+) -> Iterator[BenchRow]:
+    settings = {"log": plan.log}
+    if plan.encrypts:
+        write_atomically(plan.home / "keys", secrets.token_hex(KEY_BYTES), mode=0o600)
+        settings["encryption_keys"] = f"file:{plan.home / 'keys'}"
+    cluster = new_cluster(plan.home / "cluster", settings, plan.nodes, plan.voters)
+    if LIVE in groups:
+        report(LIVE)
+        with running_nodes(cluster, plan.is_kafka, LIVE_APP) as nodes:
+            yield from _named(LIVE, live(plan, nodes, report))
+    if groups & ON_NODES.keys():
+        with running_nodes(cluster, plan.is_kafka) as nodes:
+            for group, measure in ON_NODES.items():
+                if group in groups:
+                    report(group)
+                    with Client(cluster.dir) as client:
+                        bench_app.app.use(client)
+                        yield from _named(group, measure(plan, nodes))
 
 
 def _named(group: str, rows: Iterable[BenchRow]) -> Iterator[BenchRow]:

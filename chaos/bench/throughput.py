@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from oncekeeper.chaos.bench import app as bench_app
-from oncekeeper.chaos.bench.app import EFFECTS, NUMBER
-from oncekeeper.chaos.bench.counting import effects
+from oncekeeper.chaos.bench.counting import Inexact, effects
+from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, home
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import cpu_by_kind
@@ -27,10 +27,6 @@ NO_OPS = (
     (KEYED, bench_app.rerun, 2),
     ("no-op tasks on threads (kind=io)", bench_app.threaded, 2),
 )
-
-
-class Inexact(CliError):
-    """Tasks were lost, or took effect twice, so the figures are worthless."""
 
 
 class Throughput:
@@ -78,7 +74,7 @@ class Throughput:
     def _count(self, first: int, count: int) -> None:
         """Raises Inexact unless each task of the round took effect once."""
         numbers = array("Q")
-        with (bench_app.home() / EFFECTS).open("rb") as file:
+        with (home() / EFFECTS).open("rb") as file:
             file.seek(first * NUMBER.size)
             numbers.frombytes(file.read())
         distinct = set(numbers)

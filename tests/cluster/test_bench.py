@@ -2,7 +2,8 @@
 
 import pytest
 
-from oncekeeper.chaos.bench.app import NUMBER, find_effect
+from oncekeeper.chaos.bench.app import find_effect
+from oncekeeper.chaos.bench.effect_files import NUMBER
 from oncekeeper.chaos.bench.memory import measure
 from oncekeeper.chaos.bench.run import GROUPS
 from tests.support.cli_shop import oncekeeper

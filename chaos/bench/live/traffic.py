@@ -1,0 +1,236 @@
+"""Sends live traffic to a task system, and counts its effects from outside.
+
+The system may be any: examples/compare/compare.py measures the others with this class. Its handlers must append a
+record in the format START to one file. Processor time and written bytes are those of the whole machine, so they
+include the programs, the kernel and every server, and mean something only on a quiet machine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import subprocess
+import tempfile
+import time
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import IO
+
+from oncekeeper.chaos.bench.counting import Inexact
+from oncekeeper.chaos.bench.effect_files import START
+from oncekeeper.chaos.bench.live.cases import LiveCase
+from oncekeeper.chaos.bench.measure import percentile
+from oncekeeper.chaos.bench.processes import MB, cpu_s, family, machine_cpu_s, machine_written, memory
+from oncekeeper.cli.output import CliError
+
+PRODUCER = Path(__file__).with_name("producer.py")
+SENDER_TASKS_MAX = 10**9
+POLL_S = 0.01
+STALL_S_MAX = 30.0
+"""A task counts as lost if it is missing, and no task has taken effect for so long."""
+ANSWER_S_MAX = 120.0
+CALM_S, CALM_SHARE, CALM_S_MAX = 0.2, 0.15, 5.0
+"""Processes are calm when they use less than this share of a core for CALM_S. We wait no longer than CALM_S_MAX."""
+
+Figures = dict[str, float]
+
+
+class LiveTraffic:
+    """``python`` runs the programs, which submit through ``module`` (see producer.py). ``roots`` returns the pids
+    of the system's servers, without those of their children. It raises an error if one has ended, so we call it
+    while we wait."""
+
+    def __init__(
+        self,
+        python: str | Path,
+        module: str,
+        environment: Mapping[str, str],
+        effects: Path,
+        roots: Callable[[], Iterable[int]],
+        stall_s: float = STALL_S_MAX,
+    ) -> None:
+        self._command = [str(python), "-P", str(PRODUCER)]
+        self._module = module
+        self._environment = environment
+        self._effects = effects
+        self._roots = roots
+        self._stall_s = stall_s
+        self._senders = 0
+        self.submitted = 0
+        """How many tasks all runs have submitted."""
+        effects.touch()
+
+    def at_rest(self) -> Figures:
+        """Returns the memory of all processes of the system, after it has run one task."""
+        self.run(LiveCase("one task", programs=1), 0)
+        self.wait_until_calm()
+        pids = family(self._roots())
+        return {"memory_mb": round(sum(memory(pid).pss for pid in pids) / MB, 1), "processes": len(pids)}
+
+    def wait_until_calm(self) -> None:
+        """Waits until the system has started all its workers, and has finished the work of the run before."""
+        deadline = time.monotonic() + CALM_S_MAX
+        used = self._cpu_s()
+        while time.monotonic() < deadline:
+            time.sleep(CALM_S)
+            before, used = used, self._cpu_s()
+            if abs(used - before) < CALM_S * CALM_SHARE:
+                return
+
+    def run(
+        self,
+        case: LiveCase,
+        seconds: float,
+        variables: Mapping[str, str] | None = None,
+        holding: AbstractContextManager[object] | None = None,
+    ) -> Figures:
+        """Lets the programs submit for ``seconds``. Raises Inexact unless each task takes effect once.
+
+        The rate counts from the first submit to the last effect. With ``holding``, which keeps tasks from
+        running while the programs submit, it counts from the first effect. ``variables`` are for the programs.
+        """
+        firsts = [[self._new_sender() for _ in range(case.senders)] for _ in range(case.programs)]
+        warming = [first for each in firsts for first in each]
+        with tempfile.TemporaryDirectory(prefix="programs-", dir=self._effects.parent) as folder:
+            orders = {"module": self._module, "folder": folder, "firsts": firsts, "seconds": seconds}
+            orders |= {"per_s": case.per_s, "is_async": case.is_async, "way": case.way}
+            with _programs(
+                [*self._command, json.dumps(orders)], {**self._environment, **(variables or {})}
+            ) as run:
+                run.hear(case.programs, 0, self._roots)
+                self._take(warming)
+                with holding or nullcontext():
+                    written, cpu = _written(case), machine_cpu_s()
+                    run.go(case.programs)
+                    count = run.hear(case.programs, seconds, self._roots)
+                self._wait_for(self.submitted + count)
+                cpu, written = machine_cpu_s() - cpu, _written(case) - written
+                run.finish()
+            took = {first: array("Q", Path(folder, str(first)).read_bytes()) for first in warming}
+        records = self._take([first + 1 + at for first, each in took.items() for at in range(len(each))])
+        if not records:
+            return {}
+        began_ns = min(started if holding else sent for _, sent, started in records)
+        elapsed_ns = max(started for _, _, started in records) - began_ns
+        return {
+            "tasks": len(records),
+            "tasks_s": round(len(records) / max(elapsed_ns, 1) * 1e9),
+            **_percentiles("submit", [ns for each in took.values() for ns in each]),
+            **_percentiles("start", [started - sent for _, sent, started in records]),
+            "cpu_ms": round(cpu * 1000 / len(records), 3),
+            "written_kb": round(written / 1024 / len(records), 1),
+        }
+
+    def check_total(self) -> None:
+        """Raises Inexact if a task took effect again after its run had ended."""
+        self._take([])
+
+    def _new_sender(self) -> int:
+        self._senders += 1
+        return self._senders * SENDER_TASKS_MAX
+
+    def _cpu_s(self) -> float:
+        total = 0.0
+        for pid in family(self._roots()):
+            with suppress(OSError):  # it has just ended
+                total += cpu_s(pid)
+        return total
+
+    def _wait_for(self, total: int) -> None:
+        """Waits until there are so many effects. Raises Inexact if they stop coming."""
+        moved, standing = time.monotonic(), -1
+        while (found := self._effects.stat().st_size // START.size) < total:
+            if found != standing:
+                moved, standing = time.monotonic(), found
+            elif time.monotonic() - moved > self._stall_s:
+                raise Inexact(
+                    f"{total} tasks had {found} effects, and none was added for {self._stall_s:g} s: "
+                    f"{total - found} are lost"
+                )
+            self._roots()
+            time.sleep(POLL_S)
+
+    def _take(self, numbers: Sequence[int]) -> list[tuple[int, int, int]]:
+        """Returns the new effects. Raises Inexact unless they are those of these tasks, each once."""
+        self._wait_for(self.submitted + len(numbers))
+        with self._effects.open("rb") as file:
+            file.seek(self.submitted * START.size)
+            content = file.read()
+        records = list(START.iter_unpack(content[: len(content) // START.size * START.size]))
+        if again := Counter(number for number, _, _ in records) - Counter(numbers):
+            raise Inexact(f"{len(again)} tasks took effect twice, such as number {min(again)}")
+        self.submitted += len(numbers)
+        return records
+
+
+def _written(case: LiveCase) -> int:
+    if case.per_s:
+        os.sync()  # with so few tasks, it matters what the kernel has not written yet
+    return machine_written()
+
+
+def _percentiles(name: str, ns: Sequence[int]) -> Figures:
+    ordered = sorted(ns)
+    return {f"{name}_p{part}_ms": round(percentile(ordered, part / 100) / 1e6, 3) for part in (50, 99)}
+
+
+class _Programs:
+    """Talks to the programs of producer.py, which share one input and one output."""
+
+    def __init__(self, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._process, self._input, self._output = process, process.stdin, process.stdout
+        self._errors = errors
+
+    def hear(self, programs: int, seconds: float, look: Callable[[], object]) -> int:
+        """Waits for a line of each program, and returns the sum of their numbers."""
+        deadline = time.monotonic() + seconds + ANSWER_S_MAX
+        said = b""
+        while said.count(b"\n") < programs:
+            if self._process.poll() is not None or time.monotonic() > deadline:
+                raise self._failure()
+            if select.select([self._output], [], [], 0.5)[0]:
+                said += os.read(self._output.fileno(), 4096)
+            else:
+                look()
+        return sum(map(int, said.split()))
+
+    def go(self, programs: int) -> None:
+        os.write(self._input.fileno(), b"." * programs)
+
+    def finish(self) -> None:
+        self._input.close()
+        if self._process.wait(ANSWER_S_MAX):
+            raise self._failure()
+
+    def _failure(self) -> CliError:
+        self._errors.seek(0)
+        said = self._errors.read().decode(errors="replace")[-2000:].strip()
+        return CliError(f"a program that submits has failed, or does not answer. It said:\n{said}")
+
+
+@contextmanager
+def _programs(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[_Programs]:
+    with (
+        tempfile.TemporaryFile() as errors,
+        subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            env=environment,
+            start_new_session=True,
+        ) as process,
+    ):
+        try:
+            yield _Programs(process, errors)
+        except BaseException:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            raise
