@@ -16,7 +16,10 @@ from pathlib import Path
 RECORD = struct.Struct("<QQQ")
 """The task's number, and when it was submitted and started, in ns of CLOCK_MONOTONIC."""
 EFFECTS = Path(os.environ.get("COMPARE_DIR", ".")) / "effects"
-REDIS = os.environ.get("COMPARE_REDIS", "")
+READY = EFFECTS.with_name("ready")
+"""A worker on PostgreSQL makes this file when it has made its tables."""
+SERVER = os.environ.get("COMPARE_SERVER", "")
+"""The URL of Redis or PostgreSQL."""
 DIES = bool(os.environ.get("COMPARE_DIES"))
 """Whether workers are killed. Then their tasks are delivered again after REDELIVER_S. The defaults are an hour
 (Celery), ten minutes (taskiq) and a minute (Dramatiq)."""
@@ -35,6 +38,10 @@ def effect(number: int, sent_ns: int) -> None:
 
 
 def noop(number: int, sent_ns: int) -> None:
+    effect(number, sent_ns)
+
+
+def live(number: int, sent_ns: int, note: str) -> None:
     effect(number, sent_ns)
 
 
@@ -63,6 +70,11 @@ def step(number: int, place: int) -> None:
     time.sleep(0.01)
     effect(number * STEPS + place, 0)
     time.sleep(0.01)
+
+
+def wait_for_tables() -> None:
+    while not READY.exists():
+        time.sleep(0.02)
 
 
 def submit_all(submit: Callable[[str, list[tuple[float, ...]]], None]) -> None:

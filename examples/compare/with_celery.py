@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 import tasks
 from celery import Celery, chain, group
 
 has_links = bool(os.environ.get("COMPARE_LINKS"))  # only then Celery needs a store for results
-app = Celery("compare", broker=tasks.REDIS, backend=tasks.REDIS if has_links else None)
+app = Celery("compare", broker=tasks.SERVER, backend=tasks.SERVER if has_links else None)
 is_late = bool(os.environ.get("COMPARE_LATE"))
 soon = {
     "visibility_timeout": tasks.REDELIVER_S,
@@ -23,8 +24,12 @@ app.conf.update(
     broker_transport_options=soon if tasks.DIES else {},
     task_routes={"slow": {"queue": "slow"}, "urgent": {"queue": "urgent"}},
 )
-for function in (tasks.noop, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge, tasks.step):
+for function in (tasks.noop, tasks.live, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge, tasks.step):
     app.task(name=function.__name__)(function)
+
+
+def connect(way: str) -> Callable[..., object]:
+    return app.tasks["live"].delay
 
 
 def submit(name: str, rows: list[tuple[float, ...]]) -> None:

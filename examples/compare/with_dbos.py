@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
-import time
 
 import tasks
 from dbos import DBOS, DBOSClient
 
-URL = f"{os.environ['COMPARE_POSTGRES']}/{tasks.EFFECTS.parent.name.replace('-', '_')}"
-READY = tasks.EFFECTS.with_name("ready")
+URL = tasks.SERVER
 step = DBOS.step()(tasks.step)
 
 
@@ -22,8 +19,7 @@ def order(number: int) -> None:
 
 
 def submit(_: str, rows: list[tuple[float, ...]]) -> None:
-    while not READY.exists():  # the first worker makes the tables
-        time.sleep(0.05)
+    tasks.wait_for_tables()
     client = DBOSClient(system_database_url=URL)
     for number, _ in rows:
         client.enqueue({"queue_name": "orders", "workflow_name": "order"}, int(number))
@@ -34,6 +30,6 @@ if __name__ == "__main__":
         DBOS(config={"name": "compare", "system_database_url": URL, "log_level": "ERROR"})
         DBOS.launch()
         DBOS.register_queue("orders", worker_concurrency=50, polling_interval_sec=0.05)
-        READY.touch()
+        tasks.READY.touch()
         threading.Event().wait()
     tasks.submit_all(submit)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 
 import tasks
+import uvloop
 from taskiq_redis import RedisStreamBroker
 
 soon = {"idle_timeout": 1000 * tasks.REDELIVER_S, "unacknowledged_lock_timeout": 5.0}
 # consumer_id="0": the worker also gets the tasks that were submitted before it started for the first time.
-broker = RedisStreamBroker(url=tasks.REDIS, consumer_id="0", **(soon if tasks.DIES else {}))
-own = RedisStreamBroker(url=tasks.REDIS, consumer_id="0", queue_name="urgent")
+broker = RedisStreamBroker(url=tasks.SERVER, consumer_id="0", **(soon if tasks.DIES else {}))
+own = RedisStreamBroker(url=tasks.SERVER, consumer_id="0", queue_name="urgent")
 urgent = own if os.environ.get("COMPARE_OWN") else broker
 
 
@@ -20,11 +22,20 @@ async def noop(number: int, sent_ns: int) -> None:
     tasks.noop(number, sent_ns)
 
 
+async def live(number: int, sent_ns: int, note: str) -> None:
+    tasks.live(number, sent_ns, note)
+
+
 declared = {
     each.__name__: (urgent if each is tasks.urgent else broker).register_task(each, task_name=each.__name__)
-    for each in (noop, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge)
+    for each in (noop, live, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge)
 }
-loop = asyncio.new_event_loop()
+new_event_loop = uvloop.new_event_loop
+
+
+async def connect_async(way: str) -> Callable[..., object]:
+    await broker.startup()
+    return declared["live"].kiq
 
 
 def submit(name: str, rows: list[tuple[float, ...]]) -> None:
@@ -36,6 +47,7 @@ def submit(name: str, rows: list[tuple[float, ...]]) -> None:
 
 
 if __name__ == "__main__":
+    loop = new_event_loop()
     loop.run_until_complete(broker.startup())
     loop.run_until_complete(own.startup())
     tasks.submit_all(submit)
