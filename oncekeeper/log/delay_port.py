@@ -14,6 +14,7 @@ came before ``drop``, its row is due again at once. The ledger then says that th
 decides whether a task runs; the store remembers which tasks to claim, and when.
 
 The store is a part of the log. So the next owner of a partition finds all tasks that the former owner deferred.
+Without a store, delayed tasks wait in memory, cannot be rescheduled, and hold back their partition's position.
 
 Tasks of a paused queue wait here, too, until the queue is resumed. Instead of a due time, such a row has a number
 that is made from the queue's name (``when_resumed``). So the store needs no special rule for them. The same is true
