@@ -71,7 +71,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 def running(terminal: Terminal, profile: str) -> Terminal:
     """A broker and three nodes, as "Start" makes them. Its last command, the demo, is in test_kafka_trials.py."""
     terminal.profile += profile
-    broker, nodes, _ = procedure(PAGE, "Start")
+    broker, nodes = procedure(PAGE, "Start")
     assert terminal.run(broker).splitlines().count(listing(PAGE, "Start").splitlines()[1]) == 1
     terminal.run(nodes)
     terminal.send()
