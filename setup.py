@@ -39,7 +39,7 @@ if __name__ == "__main__":
 """
 
 MOVED_MODULES = {
-    "oncekeeper.api": "oncekeeper.connection.http",
+    "oncekeeper.api": "oncekeeper.connection.api_client",
     "oncekeeper.includes": "oncekeeper.declarations.includes",
     "oncekeeper.node.workers.python.main": "oncekeeper.worker.main",
     "oncekeeper.node.workers.python.trial": "oncekeeper.node.code.trial",

@@ -16,7 +16,7 @@ from oncekeeper.cli.options import JsonOption
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, note, print_json, print_table
 
 if TYPE_CHECKING:
-    from oncekeeper.chaos.scenarios.run import Plan, Run, Scenario
+    from oncekeeper.chaos.scenarios.run import Run, Scenario, ScenarioPlan
 
 chaos_app = typer.Typer(
     help="Break three real nodes on purpose, and judge what they did.", no_args_is_help=True
@@ -144,7 +144,7 @@ def _conclude(runs: list[Run], directory: Path, json: bool, **more: int) -> int:
     return FAILED if any(each.verdict == "VIOLATED" for each in runs) else DONE
 
 
-def _play(scenario: Scenario, plan: Plan, directory: Path) -> Run:
+def _play(scenario: Scenario, plan: ScenarioPlan, directory: Path) -> Run:
     """Plays a scenario, and writes its report; a skipped one has none."""
     from oncekeeper.chaos.harness.toxiproxy import ToxiproxyFailed
     from oncekeeper.chaos.report import write_report
@@ -195,11 +195,11 @@ def print_runs(runs: list[Run]) -> None:
 # --- what the options say -----------------------------------------------------------------------------------------
 
 
-def _plan(app: str | None, app_dir: Path | None, load: Path | None, seed: int) -> Plan:
+def _plan(app: str | None, app_dir: Path | None, load: Path | None, seed: int) -> ScenarioPlan:
     """Makes the plan of a run. Raises all errors in the options now, before anything is started."""
     from oncekeeper.chaos.harness.nodes import Target
     from oncekeeper.chaos.harness.toxiproxy import NoToxiproxy, find_server
-    from oncekeeper.chaos.scenarios.run import Plan
+    from oncekeeper.chaos.scenarios.run import ScenarioPlan
 
     try:
         find_server()
@@ -208,11 +208,11 @@ def _plan(app: str | None, app_dir: Path | None, load: Path | None, seed: int) -
     if app is None:
         if load is not None:
             raise CliError("load goes with --app: our own application brings its tasks along", BAD_USAGE)
-        return Plan(seed=seed)
+        return ScenarioPlan(seed=seed)
     from oncekeeper.chaos.scenarios.targets import BadTarget, kinds_of
 
     from_dir = (app_dir or Path.cwd()).absolute()
     try:
-        return Plan(Target(app, from_dir), kinds_of(app, from_dir, load), seed)
+        return ScenarioPlan(Target(app, from_dir), kinds_of(app, from_dir, load), seed)
     except BadTarget as error:
         raise CliError(str(error), BAD_USAGE) from error

@@ -21,10 +21,10 @@ def write_report(run: Run, directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     file.write(run.history, directory / "history.jsonl")
     (directory / "run.json").write_text(json.dumps(run.document(), indent=1) + "\n")
-    (directory / "trace.json").write_text(json.dumps(Trace(run.history).document()))
+    (directory / "trace.json").write_text(json.dumps(TraceReport(run.history).document()))
 
 
-class Trace:
+class TraceReport:
     """Turns a history into trace events. Viewers show a group of tracks for each node and link, and one for all
     tasks."""
 

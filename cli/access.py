@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import connect, quoted
+from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
 from oncekeeper.connection.discovery import (

@@ -8,8 +8,8 @@ from typing import Annotated
 
 from typer import Argument, Typer
 
+from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.clusters import HostOption, RanUntilOption
-from oncekeeper.cli.connection import connect_directory, directory_of
 from oncekeeper.cli.options import DirOption, JsonOption, iso_text
 from oncekeeper.cli.output import UNREACHABLE, CliError, tell
 from oncekeeper.log.plugins import plugin_of

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import directory_of
+from oncekeeper.cli.api import directory_of
 from oncekeeper.cli.deploy import accept, deployer
 from oncekeeper.cli.options import DirOption, JsonOption
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, tell

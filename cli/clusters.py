@@ -10,7 +10,7 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli.access import environment
-from oncekeeper.cli.connection import connect_directory, directory_of
+from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.foreground import run_foreground
 from oncekeeper.cli.machines import files, init, invite, log_settings

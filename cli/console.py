@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from typer import Option
 
-from oncekeeper.cli.connection import Api, connect, connect_directory, user_name
+from oncekeeper.cli.api import Api, connect, connect_directory, user_name
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json
 from oncekeeper.node.cluster.addresses import is_loopback
@@ -113,9 +113,9 @@ def _settings(named: Path | None, directory: Path | None) -> Settings:
 
 def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> None:
     from oncekeeper.console.access import Signer
-    from oncekeeper.console.nodes import Nodes
-    from oncekeeper.console.server import PORTS, Console, serve
-    from oncekeeper.console.sign_in import Provider
+    from oncekeeper.console.node_client import NodeClient
+    from oncekeeper.console.server import PORTS, ConsoleServer, serve
+    from oncekeeper.console.sign_in import SignInProvider
 
     # First the port of the console that ran here before, so that its address stays the same.
     host, ports = LOOPBACK, [*(port for port in PORTS if port == _last_port(api.directory)), *PORTS, 0]
@@ -132,9 +132,16 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
         )
     addresses, token, tls = api.way
     file, ring = _memory(api.directory)
-    provider = Provider(settings.sign_in, token) if settings.sign_in is not None else None
-    made = Console(
-        Nodes(addresses, token, tls), Signer(token), api.name, url, file, provider, settings.webhook, ring
+    provider = SignInProvider(settings.sign_in, token) if settings.sign_in is not None else None
+    made = ConsoleServer(
+        NodeClient(addresses, token, tls),
+        Signer(token),
+        api.name,
+        url,
+        file,
+        provider,
+        settings.webhook,
+        ring,
     )
     shown = f"[{host}]" if ":" in host else host
     try:

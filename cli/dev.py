@@ -23,7 +23,7 @@ from typing import Annotated
 
 from typer import Argument
 
-from oncekeeper.cli.connection import connect_directory, directory_of
+from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.logs import LOOK_S, Line, RawOption, TailedLog, printer
 from oncekeeper.cli.options import AppDirOption, DirOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note

@@ -10,7 +10,7 @@ import sys
 import time
 from typing import Any
 
-from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.output import DONE, FAILED, CliError, note, print_json, table_of
 from oncekeeper.cli.output import console as screen

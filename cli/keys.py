@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 from typer import Argument, Typer
 
-from oncekeeper.cli.connection import connect_directory, directory_of
+from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.options import DirOption, JsonOption
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, tell
 from oncekeeper.encryption.key_source import KEY_BYTES, PLAIN, Source, id_of_key, ring_text
@@ -25,7 +25,7 @@ from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.containers import open_here
 from oncekeeper.node.cluster.directory import ClusterDirectory, refuse_nodeless
 from oncekeeper.node.cluster.files import write_atomically
-from oncekeeper.node.history.sqlite import HistoryFile
+from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.text.text_files import read_text
 
 keys_app = Typer(no_args_is_help=True)

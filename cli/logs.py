@@ -13,7 +13,7 @@ from typing import Annotated, Any, BinaryIO
 import msgspec
 from typer import Option
 
-from oncekeeper.cli.connection import directory_of
+from oncekeeper.cli.api import directory_of
 from oncekeeper.cli.options import DirOption
 from oncekeeper.cli.output import DONE, CliError, console, note, one_line, print_json, printable
 from oncekeeper.node.cluster.directory import open_cluster

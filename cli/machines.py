@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from typer import Argument, Context, Option, Typer
 
-from oncekeeper.cli.connection import connect, directory_of
+from oncekeeper.cli.api import connect, directory_of
 from oncekeeper.cli.options import (
     AppDirOption,
     AppOption,

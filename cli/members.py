@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from oncekeeper.cli.connection import Api, Unanswered
+from oncekeeper.cli.api import Api, Unanswered
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.addresses import check_hosts
 from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, issue

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import Api, connect, quoted
+from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import CliError, note, print_json, print_table, tell
 from oncekeeper.declarations.limits import rate_text

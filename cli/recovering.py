@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.options import iso_text
 from oncekeeper.cli.output import BadUsage, CliError, note, tell
 from oncekeeper.cli.starting import bring_down, held_locks, print_up, start_detached

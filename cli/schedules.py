@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import connect, quoted
+from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
 from oncekeeper.cli.submit import body_of, duration_ms

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.logs import TailedLog, parsed
 from oncekeeper.cli.output import BAD_USAGE, CliError, note, print_json
 from oncekeeper.cli.preparing import OUTPUT_LINES, check_application, have_deployed_code

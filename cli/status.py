@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 from typer import Option
 
-from oncekeeper.cli.connection import Api, connect
+from oncekeeper.cli.api import Api, connect
 from oncekeeper.cli.options import ClusterOption, JsonOption, seconds
 from oncekeeper.cli.output import (
     DONE,

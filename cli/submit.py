@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import msgspec
 from typer import Argument, Option
 
-from oncekeeper.cli.connection import Api, Unanswered, connect
+from oncekeeper.cli.api import Api, Unanswered, connect
 from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
 from oncekeeper.cli.output import UNKNOWN, BadUsage, CliError, note, print_json
 from oncekeeper.cli.status import progress

@@ -7,7 +7,7 @@ from typing import Annotated, Any, cast
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import Api, connect, user_name
+from oncekeeper.cli.api import Api, connect, user_name
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
     DONE,

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.connection import Api, connect, quoted
+from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
 from oncekeeper.cli.output import (
     DONE,

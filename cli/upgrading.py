@@ -6,7 +6,7 @@ from collections.abc import Callable
 from importlib.metadata import version
 from typing import Any
 
-from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.cli.replacing import replace_supervisor
 from oncekeeper.cli.starting import check_restart, node_rows, refuse_trouble, restart_nodes

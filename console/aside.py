@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 from aiohttp import web
 
-from oncekeeper.console.requests import PERSON, Refused, decode, reply
+from oncekeeper.console.requests import PERSON, RequestRefused, decode, reply
 from oncekeeper.console.store import Deed, Store
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.operations.needs import Need, can_be_gone, name_of
@@ -70,9 +70,9 @@ class Aside:
         name = name_of(Need(asked.kind, asked.title, search=asked.search))
         need = self._needs.get(name)
         if need is None:
-            raise Refused(409, "It has gone already.", "title")
+            raise RequestRefused(409, "It has gone already.", "title")
         if need.kind in NEVER:
-            raise Refused(409, "This cannot be put aside: it waits for a person.", "kind")
+            raise RequestRefused(409, "This cannot be put aside: it waits for a person.", "kind")
         if asked.aside != (name in self._counts):
             self._put(name, need.count if asked.aside else None)
             what = "put aside" if asked.aside else "take back"

@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from oncekeeper.console.nodes import Answer, Nodes, error_of
+from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.store import BulkJob, Deed, FoundTask, Store
 from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.message.times import wall_ms
@@ -42,7 +42,7 @@ class Refusal(msgspec.Struct):
     error: str
 
 
-class Outcome(msgspec.Struct):
+class BulkOutcome(msgspec.Struct):
     """What a node answers to an act on many tasks."""
 
     done: int
@@ -64,7 +64,7 @@ class Stopped(Exception):
 
 
 class BulkJobs:
-    def __init__(self, nodes: Nodes, store: Store) -> None:
+    def __init__(self, nodes: NodeClient, store: Store) -> None:
         self._nodes = nodes
         self._store = store
         self._jobs = {job.id: job for job in store.jobs()}
@@ -196,7 +196,7 @@ class BulkJobs:
     async def _piece(self, job: BulkJob, ids: list[str]) -> None:
         body = _pack({"ids": ids, "by": job.by})
         answer = await self._patiently(job, "POST", f"/v1/tasks/{job.act}", body)
-        outcome = _read(answer, Outcome)
+        outcome = _read(answer, BulkOutcome)
         lost = LOST if answer.is_second or job.id in self._interrupted else ""
         self._interrupted.discard(job.id)
         job.handled += len(ids)

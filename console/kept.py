@@ -10,8 +10,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from oncekeeper.console.bulk import BulkJobs
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.requests import PERSON, Refused, decode, reply
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.requests import PERSON, RequestRefused, decode, reply
 from oncekeeper.console.store import BulkJob, Deed, Note, Store, View
 from oncekeeper.message.times import wall_ms
 from oncekeeper.text.cutting import cut
@@ -56,7 +56,7 @@ class JobAnswer(msgspec.Struct):
 
 
 class KeptRoutes:
-    def __init__(self, nodes: Nodes, store: Store) -> None:
+    def __init__(self, nodes: NodeClient, store: Store) -> None:
         self.jobs = BulkJobs(nodes, store)
         self._store = store
 
@@ -74,9 +74,11 @@ class KeptRoutes:
     async def _post_job(self, request: web.Request) -> web.Response:
         asked = await decode(request, NewJob)
         if unknown := asked.find.keys() - FIND:
-            raise Refused(400, f"find: takes {', '.join(sorted(FIND))}, not {cut(min(unknown), 40)}", "find")
+            raise RequestRefused(
+                400, f"find: takes {', '.join(sorted(FIND))}, not {cut(min(unknown), 40)}", "find"
+            )
         if asked.find.get("state") not in STATES[asked.act]:
-            raise Refused(400, f"find.state: must be {' or '.join(STATES[asked.act])}", "find")
+            raise RequestRefused(400, f"find.state: must be {' or '.join(STATES[asked.act])}", "find")
         job = BulkJob(**msgspec.structs.asdict(asked), by=request[PERSON].name, made_ms=wall_ms())
         self.jobs.look(job)
         return reply(JobAnswer(job, {}))
@@ -89,19 +91,19 @@ class KeptRoutes:
         job = self._job(request)
         rate = (await decode(request, Start)).rate
         if not self.jobs.start(job, request[PERSON].name, rate):
-            raise Refused(409, f"It cannot start: it is {job.state}.")
+            raise RequestRefused(409, f"It cannot start: it is {job.state}.")
         return reply(JobAnswer(job, {}))
 
     async def _stop(self, request: web.Request) -> web.Response:
         job = self._job(request)
         if not self.jobs.stop(job):
-            raise Refused(409, f"There is nothing to stop: it is {job.state}.")
+            raise RequestRefused(409, f"There is nothing to stop: it is {job.state}.")
         return reply(JobAnswer(job, {}))
 
     def _job(self, request: web.Request) -> BulkJob:
         job = self.jobs.get(int(request.match_info["id"]))
         if job is None:
-            raise Refused(404, "This console knows no such job. They are kept for a week.")
+            raise RequestRefused(404, "This console knows no such job. They are kept for a week.")
         return job
 
     async def _get_views(self, request: web.Request) -> web.Response:
@@ -112,9 +114,9 @@ class KeptRoutes:
         if asked.line:
             names = {view.name for view in self._store.views()}
             if asked.name in names:
-                raise Refused(409, f"There is a saved search “{asked.name}” already.", "name")
+                raise RequestRefused(409, f"There is a saved search “{asked.name}” already.", "name")
             if len(names) >= VIEWS_MAX:
-                raise Refused(409, f"There are {VIEWS_MAX} saved searches. Forget one first.")
+                raise RequestRefused(409, f"There are {VIEWS_MAX} saved searches. Forget one first.")
         self._store.put_view(View(asked.name, asked.line, request[PERSON].name))
         return await self._get_views(request)
 

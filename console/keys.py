@@ -17,8 +17,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from oncekeeper.console.access import Person
-from oncekeeper.console.nodes import Nodes, error_of
-from oncekeeper.console.requests import PERSON, Refused, decode, pass_on
+from oncekeeper.console.node_client import NodeClient, error_of
+from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on
 from oncekeeper.console.store import Deed, Store
 from oncekeeper.message.times import wall_ms
 
@@ -51,7 +51,7 @@ class _Rows(msgspec.Struct, frozen=True):
 
 
 class KeyHolders:
-    def __init__(self, nodes: Nodes, store: Store) -> None:
+    def __init__(self, nodes: NodeClient, store: Store) -> None:
         self._nodes = nodes
         self._store = store
         self._revisions: dict[str, int] = {}  # of those who have a key
@@ -64,29 +64,32 @@ class KeyHolders:
         self._door = asyncio.Semaphore(AT_ONCE)
 
     async def holder(self, key: str) -> Person:
-        """Returns the person who has this key. Raises Refused."""
+        """Returns the person who has this key. Raises RequestRefused."""
         if not key.isascii() or not key.isprintable():  # else it fits no header
-            raise Refused(401, "Nobody has this key.", "key")
+            raise RequestRefused(401, "Nobody has this key.", "key")
         async with self._door:
             answer = await self._nodes.ask("GET", "/v1/me", token=key)
             if answer.status == 401:
                 await asyncio.sleep(WRONG_S)
         if answer.status == 401:
-            raise Refused(401, "Nobody has this key, or not any more.", "key")
+            raise RequestRefused(401, "Nobody has this key, or not any more.", "key")
         if answer.status != 200:
-            raise Refused(answer.status, error_of(answer))
+            raise RequestRefused(answer.status, error_of(answer))
         found = msgspec.json.decode(answer.body, type=_Holder)
         if not found.name:
-            raise Refused(401, "This is no key of a person. `oncekeeper access add NAME` makes one.", "key")
+            raise RequestRefused(
+                401, "This is no key of a person. `oncekeeper access add NAME` makes one.", "key"
+            )
         if found.role not in MAY_COME_IN:
-            raise Refused(403, f"{found.name} may {found.role}, and not look here.", "key")
+            raise RequestRefused(403, f"{found.name} may {found.role}, and not look here.", "key")
         self._looked_s, self._knows_all = 0.0, False  # this key may be newer than what is known
         return Person(
             found.name, found.role != "view", is_admin=found.role == "admin", revision=found.revision
         )
 
     async def may_stay(self, person: Person) -> bool:
-        """Whether a person who is signed in may still use the console. Raises Refused if that is not known."""
+        """Whether a person who is signed in may still use the console. Raises RequestRefused if that is not
+        known."""
         if not person.revision:  # came by a link, or from a provider
             return True
         async with self._lock:
@@ -94,7 +97,7 @@ class KeyHolders:
                 await self._look()
         may_stay = self._revisions.get(person.name) == person.revision
         if not may_stay and not self._knows_all:
-            raise Refused(503, "The nodes cannot tell now whether you may still look here.")
+            raise RequestRefused(503, "The nodes cannot tell now whether you may still look here.")
         return may_stay
 
     async def _look(self) -> None:

@@ -8,14 +8,14 @@ import msgspec
 from aiohttp import web
 
 from oncekeeper.console.access import Person
-from oncekeeper.console.nodes import Answer
+from oncekeeper.console.node_client import Answer
 from oncekeeper.message.envelope import UNDECODABLE
 
 PERSON = web.RequestKey("person", Person)
 T = TypeVar("T")
 
 
-class Refused(Exception):
+class RequestRefused(Exception):
     def __init__(self, status: int, message: str, field: str | None = None) -> None:
         super().__init__(message)
         self.status = status
@@ -24,11 +24,11 @@ class Refused(Exception):
 
 async def decode(request: web.Request, kind: type[T]) -> T:
     if request.content_type != "application/json":
-        raise Refused(415, "Content-Type: must be application/json", "Content-Type")
+        raise RequestRefused(415, "Content-Type: must be application/json", "Content-Type")
     try:
         return msgspec.json.decode(await request.read() or b"{}", type=kind)
     except UNDECODABLE as error:
-        raise Refused(400, f"body: {error}", "body") from None
+        raise RequestRefused(400, f"body: {error}", "body") from None
 
 
 def reply(content: Any, status: int = 200) -> web.Response:

@@ -27,9 +27,9 @@ from oncekeeper.console.access import SESSION_S, Door, Person, Signer
 from oncekeeper.console.aside import Aside
 from oncekeeper.console.kept import KeptRoutes
 from oncekeeper.console.keys import REMOVE, KeyHolders
-from oncekeeper.console.nodes import Answer, Nodes, error_of
-from oncekeeper.console.requests import PERSON, Refused, decode, pass_on, reply
-from oncekeeper.console.sign_in import LIVES_S, Provider, SignInFailed
+from oncekeeper.console.node_client import Answer, NodeClient, error_of
+from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on, reply
+from oncekeeper.console.sign_in import LIVES_S, SignInFailed, SignInProvider
 from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.console.webhook import Webhook
@@ -118,15 +118,15 @@ class NotSignedIn(msgspec.Struct, frozen=True):
     provider: str
 
 
-class Console:
+class ConsoleServer:
     def __init__(
         self,
-        nodes: Nodes,
+        nodes: NodeClient,
         signer: Signer,
         name: str,
         url: str = "",
         file: Path | None = None,
-        provider: Provider | None = None,
+        provider: SignInProvider | None = None,
         webhook: str = "",
         ring: KeyRing = NO_KEYS,
     ) -> None:
@@ -203,7 +203,7 @@ class Console:
             if request.path.startswith("/v1/") and request.path != "/v1/login":
                 request[PERSON] = await self._person(request)
             response = await handler(request)
-        except Refused as error:
+        except RequestRefused as error:
             response = reply({"error": str(error), "field": error.field}, error.status)
         except web.HTTPException as error:
             response = reply(
@@ -216,14 +216,16 @@ class Console:
     def _check_origin(self, request: web.Request) -> None:
         host = urlsplit(f"//{request.headers.get('Host', '')}").hostname or ""
         if host != self._url.hostname and not is_loopback(host):
-            raise Refused(400, f"Host: {quoted(host)} is not a name of this console (--url names it)", "Host")
+            raise RequestRefused(
+                400, f"Host: {quoted(host)} is not a name of this console (--url names it)", "Host"
+            )
         if request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none") and (
             request.path.startswith("/v1/")
         ):
-            raise Refused(403, "another web page has sent this request", "Sec-Fetch-Site")
+            raise RequestRefused(403, "another web page has sent this request", "Sec-Fetch-Site")
         if request.method == "POST" and "X-Oncekeeper" not in request.headers:
             # Browsers let no other page send this header.
-            raise Refused(403, "X-Oncekeeper: this header is missing", "X-Oncekeeper")
+            raise RequestRefused(403, "X-Oncekeeper: this header is missing", "X-Oncekeeper")
 
     async def _signed_in(self, request: web.Request) -> Person | None:
         person = self._signer.person_of(request.cookies.get(self._cookie, ""))
@@ -232,11 +234,11 @@ class Console:
     async def _person(self, request: web.Request) -> Person:
         person = await self._signed_in(request)
         if person is None:
-            raise Refused(401, "You are not signed in.")
+            raise RequestRefused(401, "You are not signed in.")
         if request.method != "GET" and not person.may_act and request.path != "/v1/logout":
-            raise Refused(403, f"{person.name} may look, and not act")
+            raise RequestRefused(403, f"{person.name} may look, and not act")
         if request.path.startswith(FOR_ADMINS) and not person.is_admin:
-            raise Refused(403, "Only an admin may do this.")
+            raise RequestRefused(403, "Only an admin may do this.")
         return person
 
     async def _login(self, request: web.Request) -> web.Response:
@@ -245,9 +247,11 @@ class Console:
             person = await self._keys.holder(given.key) if given.key else self._door.enter(given.link)
         except NotStored as error:
             why = f"the console cannot store that it was used: {error}"
-            raise Refused(503, f"This link does not work now, because {why}. You can use a key.") from None
+            raise RequestRefused(
+                503, f"This link does not work now, because {why}. You can use a key."
+            ) from None
         if person is None:
-            raise Refused(401, "This link was used before, or is too old.")
+            raise RequestRefused(401, "This link was used before, or is too old.")
         response = reply(self._me_of(person))
         self._let_in(response, person, "with a key" if given.key else "by a link")
         return response
@@ -325,7 +329,7 @@ class Console:
         another request."""
         try:
             person = await self._signed_in(request)
-        except Refused:  # the page asks again, and says why
+        except RequestRefused:  # the page asks again, and says why
             person = None
         known = self._me_of(person) if person else NotSignedIn(self._provider_name)
         # No text of a task can end the element, because there is no "<" in the answer.
@@ -374,7 +378,7 @@ class Console:
         await response.prepare(request)
         seen = None
         # Until the page is closed, or it is not known whether the person may stay. Then the browser asks again.
-        with suppress(ConnectionError, Refused), self._watcher.watched():
+        with suppress(ConnectionError, RequestRefused), self._watcher.watched():
             points = _event("points", list(self._watcher.points))
             await response.write(f"retry: {RETRY_MS}\n".encode() + points)
             while await self._signed_in(request):
@@ -462,7 +466,9 @@ PORTS = range(8300, 8310)
 STOP_S = 1.0  # open streams have no end of their own
 
 
-async def serve(console: Console, host: str, ports: Sequence[int], ready: Callable[[int], None]) -> None:
+async def serve(
+    console: ConsoleServer, host: str, ports: Sequence[int], ready: Callable[[int], None]
+) -> None:
     """Listens on the first free of these ports, tells it, and serves until SIGTERM or Ctrl-C.
     Raises OSError if none is free."""
     runner = web.AppRunner(console.app(), access_log=None, shutdown_timeout=STOP_S)

@@ -107,7 +107,7 @@ class Keys(msgspec.Struct, frozen=True):
         return KeySet(found)
 
 
-class Provider:
+class SignInProvider:
     def __init__(self, settings: SignIn, token: str, clock_ms: Callable[[], int] = wall_ms) -> None:
         """``token``: the cluster's token for the HTTP API, from which the key for the cookie is made."""
         self._settings = settings

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from oncekeeper.console.aside import Aside
-from oncekeeper.console.nodes import Nodes
+from oncekeeper.console.node_client import NodeClient
 from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.operations.needs import (
@@ -27,8 +27,8 @@ from oncekeeper.node.operations.needs import (
     Need,
     Queues,
     Status,
-    Suspect,
     SuspectList,
+    SuspectSummary,
     needs,
 )
 
@@ -71,7 +71,7 @@ class NoAnswer(Exception):
 
 
 class Watcher:
-    def __init__(self, nodes: Nodes, aside: Aside) -> None:
+    def __init__(self, nodes: NodeClient, aside: Aside) -> None:
         self._nodes = nodes
         self._aside = aside
         self.picture: Picture | None = None
@@ -131,7 +131,7 @@ class Watcher:
         status = _convert(raw, Status)
         raw_queues = await self._ask("/v1/queues")
         queues = _convert(raw_queues, Queues).queues
-        suspects: tuple[Suspect, ...] = ()
+        suspects: tuple[SuspectSummary, ...] = ()
         if status.held:
             suspects = _convert(await self._ask(f"/v1/suspects?limit={HELD_MAX}"), SuspectList).suspects
         causes = await self._causes(status.tasks.get("dead", 0))

@@ -4,9 +4,9 @@ Range ids stay in the set for ever, because a run of them needs next to no memor
 for the retention. It must be longer than the time in which the task could be delivered again: log retention,
 longest delay and all retries together.
 
-Keyed ids are kept in generations of ledger time (dedup/keyed.py). A generation takes new keys for a quarter of the
-retention, and is removed as a whole once its newest key is older than the retention. So a key is remembered for at
-least the retention and at most a quarter longer, and there are at most six generations.
+Keyed ids are kept in generations of ledger time (dedup/key_generation.py). A generation takes new keys for a
+quarter of the retention, and is removed as a whole once its newest key is older than the retention. So a key is
+remembered for at least the retention and at most a quarter longer, and there are at most six generations.
 
 Answers are always exact. The Bloom filters only save the exact look-up of ids that are surely new.
 
@@ -26,7 +26,7 @@ from bitarray.util import zeros
 
 from oncekeeper.dedup.bloom import SEED_MAX, Hashes, hash_keys
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId
-from oncekeeper.dedup.keyed import FILTER_ERROR_RATE, GenerationView, KeyGeneration
+from oncekeeper.dedup.key_generation import FILTER_ERROR_RATE, GenerationView, KeyGeneration
 from oncekeeper.dedup.ranges import RangeSet, Spans
 from oncekeeper.dedup.runmap import extend
 

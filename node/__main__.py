@@ -112,12 +112,12 @@ class Unfit(ClusterError):
 def _run_loop(config: NodeConfig) -> int:
     import_modules()
     from oncekeeper.errors import LogUnusable
-    from oncekeeper.node.history.sqlite import HistoryUnusable
+    from oncekeeper.node.history.history_file import HistoryUnusable
     from oncekeeper.node.system import run_node
     from oncekeeper.raft.ledger.codec import CodecError
     from oncekeeper.raft.ledger.ledger import NewerLedger
     from oncekeeper.raft.storage.recovery import JournalDamaged, JournalRefused
-    from oncekeeper.raft.storage.snapshot_file import SnapshotDamaged, SnapshotGap, SnapshotRefused
+    from oncekeeper.raft.storage.snapshot_store import SnapshotDamaged, SnapshotGap, SnapshotRefused
     from oncekeeper.raft.storage.store import StoreLost
 
     try:

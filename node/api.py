@@ -31,7 +31,7 @@ from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.members import Change, Members
+from oncekeeper.raft.members import Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes, Part, Work
 
@@ -274,7 +274,7 @@ class NodeApi(LedgerAndLog, Protocol):
         """Whether this node finds new members again after a restart, also if its data is lost."""
         ...
 
-    async def change_members(self, change: Change, timeout_ms: int) -> None:
+    async def change_members(self, change: MembersChange, timeout_ms: int) -> None:
         """Proposes another list of members. Look at ``members`` then: the leader may have refused it.
 
         Raises Unavailable or OutcomeUnknown."""

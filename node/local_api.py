@@ -33,7 +33,7 @@ from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.stall import told
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command
-from oncekeeper.raft.members import Change, Members, encode_change
+from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -120,7 +120,7 @@ class LocalNodeApi:
     def keeps_members(self) -> bool:
         return self._service.parts.roster.is_kept()
 
-    async def change_members(self, change: Change, timeout_ms: int) -> None:
+    async def change_members(self, change: MembersChange, timeout_ms: int) -> None:
         outcome = await self._service.replica.propose(
             encode_change(change), timeout_ms=timeout_ms, kind=MEMBERS
         )

@@ -61,7 +61,7 @@ from oncekeeper.node.pools.events import (
 )
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.recovery.copied import OldCopy
-from oncekeeper.node.recovery.restored import Recovery
+from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
@@ -69,7 +69,7 @@ from oncekeeper.node.session.ledger_comparison import LedgerComparison, LedgersD
 from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
 from oncekeeper.node.session.session import SessionKeeper
-from oncekeeper.node.session.testimony import Testifying
+from oncekeeper.node.session.testimony import Testifier
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
@@ -229,7 +229,7 @@ class Node:
             self._assignment.assign,
         )
         self._committer = PositionCommitter(self.coordinator, self._disk, self.crash)
-        self._testifying = Testifying(
+        self._testifying = Testifier(
             config.node_id, self.incarnation, parts.evidence, self.ledger, self.proposer
         )
         self._requeuer = TaskRequeuer(

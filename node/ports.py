@@ -192,7 +192,7 @@ class RecordsPart(Protocol):
 
 
 class ShippingPart(Protocol):
-    """Copies the history to PostgreSQL (node/history/shipping.py)."""
+    """Copies the history to PostgreSQL (node/history/shipper_keeper.py)."""
 
     @property
     def trouble(self) -> str: ...

@@ -39,7 +39,7 @@ from oncekeeper.node.cluster.tls import NodeTls, load_tls
 from oncekeeper.node.effects.log_access import GroupLog, LogThread, RemoteLog
 from oncekeeper.node.effects.wake import LoopbackWake
 from oncekeeper.node.history.model import Finished
-from oncekeeper.node.history.store import HistoryStore, RecordsLimits
+from oncekeeper.node.history.store import HistoryLimits, HistoryStore
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
@@ -222,7 +222,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
     history = config.data_dir / "history.db"
     records = HistoryStore(
         history,
-        RecordsLimits(keep_ms=config.history_keep_ms, rows_max=config.history_queue_max),
+        HistoryLimits(keep_ms=config.history_keep_ms, rows_max=config.history_queue_max),
         ring=ring,
     )
     return Parts(
@@ -267,11 +267,11 @@ def bundle_store(config: NodeConfig) -> BundleStore | None:
 
 def history_shipping(config: NodeConfig, path: Path, records: HistoryStore) -> ShippingPart:
     from oncekeeper.node.history.shipper import ShipperConfig
-    from oncekeeper.node.history.shipping import Shipping
+    from oncekeeper.node.history.shipper_keeper import ShipperKeeper
 
     url, node = config.history, config.node_id
     keys = source_of(config.log_place)
-    return Shipping(
+    return ShipperKeeper(
         ShipperConfig(url, config.cluster_id, node, str(path), config.history_days, keys), records
     )
 

@@ -72,7 +72,7 @@ from oncekeeper.text.cutting import cut, listed
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
-    from oncekeeper.connection.http import ApiClient
+    from oncekeeper.connection.api_client import ApiClient
 
 T = TypeVar("T")
 
@@ -652,7 +652,7 @@ class Client(TaskQueries):
     def _connection(self) -> ApiClient:
         with fork_safety.none_meanwhile():
             # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
-            from oncekeeper.connection.http import ApiClient
+            from oncekeeper.connection.api_client import ApiClient
 
         with self._lock:
             self._follow_nodes()

@@ -22,7 +22,7 @@ import msgspec
 
 from oncekeeper.connection.pem_files import authorities_in
 from oncekeeper.context import CurrentTask, current_task
-from oncekeeper.conversion.arguments import encode_json
+from oncekeeper.conversion.signature import encode_json
 from oncekeeper.errors import AlreadyExecuted, InDoubt
 from oncekeeper.foreign import Foreign, ForeignError, result_of
 from oncekeeper.foreign.endpoint_answers import ALREADY_DONE, FAILED, MARK, is_own

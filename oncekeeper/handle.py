@@ -16,7 +16,7 @@ from oncekeeper.submits.owned import owned_here
 
 if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress
-    from oncekeeper.conversion.arguments import Signature
+    from oncekeeper.conversion.signature import Signature
     from oncekeeper.message.times import Delay, Duration
 
 D = TypeVar("D")

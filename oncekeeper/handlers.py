@@ -14,9 +14,9 @@ import msgspec
 
 from oncekeeper import context
 from oncekeeper.context import CurrentTask
-from oncekeeper.conversion.arguments import Arguments, Signature
 from oncekeeper.conversion.calling import Companion
 from oncekeeper.conversion.parameters import called
+from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
 from oncekeeper.declarations.limits import COUNT_MAX, PRIORITY_MAX, parse_rate, whole
 from oncekeeper.errors import (

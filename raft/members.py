@@ -96,7 +96,7 @@ class HandOver(msgspec.Struct, frozen=True):
 Step = Members | HandOver | None
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True):
+class MembersChange(msgspec.Struct, frozen=True, array_like=True):
     """The payload of a MEMBERS entry."""
 
     after: int
@@ -106,14 +106,14 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_changes: msgspec.msgpack.Decoder[Change] = msgspec.msgpack.Decoder(Change)
+_changes: msgspec.msgpack.Decoder[MembersChange] = msgspec.msgpack.Decoder(MembersChange)
 
 
-def encode_change(change: Change) -> bytes:
+def encode_change(change: MembersChange) -> bytes:
     return _encoder.encode(change)
 
 
-def decode_change(payload: bytes | memoryview) -> Change:
+def decode_change(payload: bytes | memoryview) -> MembersChange:
     """Raises Malformed."""
     try:
         change = _changes.decode(payload)

@@ -53,7 +53,7 @@ class Stop(msgspec.Struct, frozen=True, array_like=True, tag="stop"):
     """Finish all work that was handed over, then exit."""
 
 
-class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
+class CancelTask(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
     """Cancel the coroutine, or interrupt the thread, whose task began in this cell of the journal at that time, if
     it still runs."""
 
@@ -61,13 +61,13 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
     started_ns: int
 
 
-class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
+class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     pid: int
     handlers: tuple[HandlerInfo, ...]
     error: str = ""  # why the application cannot be loaded; then the worker exits
 
 
-class Reported(msgspec.Struct, frozen=True, array_like=True, tag="reported"):
+class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):
     reports: tuple[Report, ...]
     room: int = 0  # how many synchronous tasks may run at once in this process; 0: as many as before
 
@@ -86,9 +86,9 @@ class OutboxSeen(msgspec.Struct, frozen=True, array_like=True, tag="outbox seen"
     found: OutboxLook | None  # None: the application has no outbox
 
 
-Down = Job | Cancel | Stop | LookAtOutbox
-Told = Reported | Progressed | OutboxSeen
-Up = Hello | Told
+Down = Job | CancelTask | Stop | LookAtOutbox
+Told = ReportFrame | Progressed | OutboxSeen
+Up = WorkerHello | Told
 
 _encoder = msgspec.msgpack.Encoder()
 

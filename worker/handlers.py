@@ -11,15 +11,15 @@ import msgspec
 from oncekeeper import context
 from oncekeeper.app import App
 from oncekeeper.context import NOTHING_BEFORE, CurrentTask, TasksBefore
-from oncekeeper.declarations.hooks import Around
+from oncekeeper.declarations.hooks import Hooks
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
 from oncekeeper.handlers import Handler, decisive
+from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
 from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.messages import HandlerInfo, Work
-from oncekeeper.worker.owning import NO_RESULT, AttemptRunner, Noted
 from oncekeeper.worker.takes import digest_of
 
 
@@ -108,7 +108,7 @@ def _run_async(handler: Handler) -> Callable[[CurrentTask, Any], Any]:
 def _around(handler: Handler, run: Callable[[CurrentTask, Any], Any]) -> Callable[[CurrentTask, Any], Any]:
     def wrapped(task: CurrentTask, arguments: Any) -> Any:
         context.enter(task)
-        with Around(handler.middleware, task):
+        with Hooks(handler.middleware, task):
             return run(task, arguments)
 
     return wrapped
@@ -119,7 +119,7 @@ def _around_async(
 ) -> Callable[[CurrentTask, Any], Any]:
     async def wrapped(task: CurrentTask, arguments: Any) -> Any:
         context.enter(task)
-        with Around(handler.middleware, task):
+        with Hooks(handler.middleware, task):
             return await run(task, arguments)
 
     return wrapped

@@ -68,7 +68,7 @@ class HandlerTask(asyncio.Task[None]):
         return False
 
 
-class InOutRunner:
+class IoRunner:
     """Runs jobs, each task in a copy of ``context``. ``send`` is called with the reports,
     on the event loop's thread."""
 

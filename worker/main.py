@@ -34,6 +34,7 @@ from oncekeeper.errors import ApplicationError
 from oncekeeper.loading import load_app
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.submits import inherited
+from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.ends import leave
 from oncekeeper.worker.failures import one_line, short_trace
@@ -45,25 +46,24 @@ from oncekeeper.worker.forks import (
     watch_forks,
 )
 from oncekeeper.worker.frames import (
-    Cancel,
+    CancelTask,
     Down,
     Frames,
-    Hello,
     Job,
     OutboxSeen,
     Progressed,
-    Reported,
+    ReportFrame,
     Spec,
     Stop,
     Up,
+    WorkerHello,
     encode,
 )
 from oncekeeper.worker.handlers import Calls, calls_of_app
-from oncekeeper.worker.io import HandlerTask, InOutRunner
+from oncekeeper.worker.io import HandlerTask, IoRunner
 from oncekeeper.worker.loops import loop_of_thread, share
 from oncekeeper.worker.messages import Report
 from oncekeeper.worker.output import logging_to_node, own_folders, redirect_output
-from oncekeeper.worker.owning import hosts
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.setup import (
     as_a_worker,
@@ -154,7 +154,7 @@ class CpuWorker:
             self._sock.sendall(encode(message))
 
     def serve(self, handlers: Mapping[str, Calls], context: Context, journal: WorkerJournal) -> None:
-        runner = CpuRunner(handlers, context, journal, lambda report: self.send(Reported((report,))))
+        runner = CpuRunner(handlers, context, journal, lambda report: self.send(ReportFrame((report,))))
         hosts[-1].steward = Assistant(runner.extend, self.send)
         frames = Frames()
         while data := self._sock.recv(RECEIVE_BYTES):
@@ -166,13 +166,13 @@ class CpuWorker:
                     runner.run(message)
 
 
-class InOutWorker(asyncio.Protocol):
+class IoWorker(asyncio.Protocol):
     """The I/O worker's side of the socket, on the event loop."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        make_runner: Callable[[Callable[[tuple[Report, ...], int], None]], InOutRunner],
+        make_runner: Callable[[Callable[[tuple[Report, ...], int], None]], IoRunner],
         look_at_outbox: Callable[[], OutboxLook] | None = None,
     ) -> None:
         self._look_at_outbox = look_at_outbox
@@ -197,7 +197,7 @@ class InOutWorker(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
 
     def send(self, reports: tuple[Report, ...], room: int) -> None:
-        self.send_message(Reported(reports, room))
+        self.send_message(ReportFrame(reports, room))
 
     def send_message(self, message: Up) -> None:
         if self._transport is not None:
@@ -208,7 +208,7 @@ class InOutWorker(asyncio.Protocol):
             message = self._decode(payload)
             if isinstance(message, Job):
                 self.runner.submit(message)
-            elif isinstance(message, Cancel):
+            elif isinstance(message, CancelTask):
                 self.runner.cancel(message.cell, message.started_ns)
             elif isinstance(message, Stop):
                 self._close()
@@ -246,9 +246,9 @@ def serve_inout(
     when a handler stops the loop or raises out of it."""
     loop.set_default_executor(Threads())
     loop.call_soon(end_children_of_steps)
-    worker = InOutWorker(
+    worker = IoWorker(
         loop,
-        lambda send: InOutRunner(
+        lambda send: IoRunner(
             loop,
             handlers,
             context,
@@ -303,12 +303,12 @@ def main(text: str) -> None:
         refuse_green_threads(app, spec)
         handlers = {name: with_own_app_context(calls) for name, calls in calls_of_app(app).items()}
     except BaseException as error:  # noqa: BLE001 - tell the node any error of the application's modules, and exit
-        sock.sendall(encode(Hello(os.getpid(), (), why_not_loaded(error))))
+        sock.sendall(encode(WorkerHello(os.getpid(), (), why_not_loaded(error))))
         os._exit(NO_APPLICATION)
     # Imported objects live until the process ends, so the garbage collector need not look at them again.
     gc.collect()
     gc.freeze()
-    sock.sendall(encode(Hello(os.getpid(), tuple(calls.info for calls in handlers.values()))))
+    sock.sendall(encode(WorkerHello(os.getpid(), tuple(calls.info for calls in handlers.values()))))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()

@@ -1,6 +1,6 @@
 """Sends what handlers print and log to the node, and marks each line with the task that it belongs to.
 
-A worker writes to a pipe that the node reads line by line. A line may begin with a header: a ``Line`` as
+A worker writes to a pipe that the node reads line by line. A line may begin with a header: a ``PrintedLine`` as
 JSON between two control characters. Output that does not go through Python's ``sys.stdout`` or
 ``sys.stderr`` has no header.
 """
@@ -29,7 +29,7 @@ TRACE_BYTES_MAX = 6000
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
 
 
-class Line(msgspec.Struct, frozen=True, omit_defaults=True):
+class PrintedLine(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     task: str = ""  # text form of the id; "" if no task is known, and then there is no handler
     handler: str = ""
@@ -40,22 +40,24 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     fence: int = 0
 
 
-def read_line(text: str) -> Line:
+def read_line(text: str) -> PrintedLine:
     """Decodes a line that the node has read from the pipe."""
     header, end, printed = text.removeprefix(START).partition(END)
     if end and text.startswith(START):
         try:
-            line = msgspec.json.decode(header, type=Line)
+            line = msgspec.json.decode(header, type=PrintedLine)
         except msgspec.MsgspecError:
-            return Line(text)  # the header was cut off, or a handler has printed such characters itself
+            return PrintedLine(
+                text
+            )  # the header was cut off, or a handler has printed such characters itself
         return msgspec.structs.replace(line, text=line.text + printed)
-    return Line(text)
+    return PrintedLine(text)
 
 
 def _header(text: str = "", logger: str = "", level: int = logging.INFO, exception: str = "") -> str:
     task = context.running_task()
     about = ("", "", 0) if task is None else (task.id_text, task.handler, task.attempt)
-    line = Line(text, *about, logger, level, exception, task.fence if task is not None else 0)
+    line = PrintedLine(text, *about, logger, level, exception, task.fence if task is not None else 0)
     return f"{START}{msgspec.json.encode(line).decode()}{END}"
 
 

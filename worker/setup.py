@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from oncekeeper.context import CurrentTask, TaskHost
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.submits import inherited
+from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.loops import loops_on_demand, run_to_end
-from oncekeeper.worker.owning import hosts
 from oncekeeper.worker.results import KeptResults
 
 _log = logging.getLogger("oncekeeper.worker")

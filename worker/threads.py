@@ -28,12 +28,12 @@ import msgspec
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.ends import Batch, End, leave
 from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, one_line
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
-from oncekeeper.worker.owning import hosts
 from oncekeeper.worker.room import BUSY_SHARE, Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
 

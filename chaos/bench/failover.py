@@ -20,7 +20,7 @@ from oncekeeper.chaos.bench.counting import starts, starts_so_far
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, percentile, rounded, spread
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.harness.nodes import eventually
-from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.config import Address
 

@@ -15,7 +15,7 @@ from typing import Any
 import oncekeeper
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.nodes import eventually
-from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.cli.preparing import open_log
 from oncekeeper.cli.starting import node_rows, output_tail, wait_ready

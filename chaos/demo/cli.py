@@ -42,7 +42,7 @@ def demo(
         raise CliError(f"orders={orders} must be from {ORDERS_MIN} to {ORDERS_MAX}", BAD_USAGE)
     if dir is not None and dir.exists() and (not dir.is_dir() or any(dir.iterdir())):
         raise CliError(f"dir={dir} must be new or empty: the demo counts what it finds there", BAD_USAGE)
-    from oncekeeper.chaos.demo.run import run_demo
+    from oncekeeper.chaos.demo.demo import run_demo
     from oncekeeper.chaos.local_kafka.trial import check_log
 
     check_log(log)

@@ -16,7 +16,7 @@ from oncekeeper.chaos.strike_and_heal import Fault
 from oncekeeper.node.cluster.directory import ClusterDirectory
 
 
-class Links:
+class NetworkFaults:
     def __init__(self, cluster: ClusterDirectory, server: Toxiproxy) -> None:
         self.proxies: dict[tuple[str, str], Proxy] = {}
         for acceptor, dialler in combinations(sorted(cluster.peers), 2):

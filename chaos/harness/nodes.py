@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import oncekeeper
-from oncekeeper.chaos.harness.network_faults import Links
+from oncekeeper.chaos.harness.network_faults import NetworkFaults
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
 from oncekeeper.chaos.recording import events as h
@@ -24,8 +24,8 @@ from oncekeeper.chaos.workload.sink import Sink
 from oncekeeper.chaos.workload.traps import HOME
 from oncekeeper.chaos.workload.wrapped import APP, APP_DIR
 from oncekeeper.client import Client
+from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import http_token
-from oncekeeper.connection.http import ApiClient, NoReply
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, read_secret
@@ -105,7 +105,7 @@ class Nodes(NodeProcesses):
         if not self.is_own:
             environment |= {APP: target.app, APP_DIR: str(target.app_dir)}
         super().__init__(cluster, environment)
-        self.links = Links(self.cluster, server)
+        self.links = NetworkFaults(self.cluster, server)
         self.sink = Sink(self.home / "effects")
         self.history = h.History()
         self.history.sink_is_exact = self.is_own

@@ -130,17 +130,17 @@ ALL: tuple[Checker, ...] = tuple(checker for invariant in INVARIANTS for checker
 
 
 @dataclass(frozen=True)
-class Found:
+class InvariantResult:
     """The result for one invariant. ``wrong`` is empty if it holds."""
 
     invariant: Invariant
     wrong: tuple[str, ...]
 
 
-def judge(history: History) -> list[Found]:
+def judge(history: History) -> list[InvariantResult]:
     """Returns the result for every invariant."""
     return [
-        Found(each, tuple(sentence for checker in each.checkers for sentence in checker(history)))
+        InvariantResult(each, tuple(sentence for checker in each.checkers for sentence in checker(history)))
         for each in INVARIANTS
     ]
 

@@ -16,34 +16,34 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from oncekeeper.chaos.invariants.task_life import UNTOUCHED, Standing, State, lives
+from oncekeeper.chaos.invariants.task_life import UNTOUCHED, LifeStage, Standing, lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.raft.ledger.commands import Outcome, Result, Verdict
 
-_FITS: Mapping[Outcome, tuple[State, ...]] = {
-    Outcome.EXECUTED: (State.EXECUTED,),
-    Outcome.CANCELLED: (State.CANCELLED,),
-    Outcome.DEAD: (State.DEAD,),
-    Outcome.SUSPECT: (State.SUSPECT,),
-    Outcome.HELD: (State.CLAIMED,),
-    Outcome.BUSY: (State.CLAIMED, State.SUSPECT),
-    Outcome.EARLY: (State.WAITING,),
-    Outcome.STALE: (State.NEW, State.WAITING, State.CLAIMED),
-    Outcome.NEW: (State.NEW, State.WAITING),
-    Outcome.UNALLOCATED: (State.NEW,),
-    Outcome.LIMITED: tuple(State),  # it may only mean that the node did not know the present limits
+_FITS: Mapping[Outcome, tuple[LifeStage, ...]] = {
+    Outcome.EXECUTED: (LifeStage.EXECUTED,),
+    Outcome.CANCELLED: (LifeStage.CANCELLED,),
+    Outcome.DEAD: (LifeStage.DEAD,),
+    Outcome.SUSPECT: (LifeStage.SUSPECT,),
+    Outcome.HELD: (LifeStage.CLAIMED,),
+    Outcome.BUSY: (LifeStage.CLAIMED, LifeStage.SUSPECT),
+    Outcome.EARLY: (LifeStage.WAITING,),
+    Outcome.STALE: (LifeStage.NEW, LifeStage.WAITING, LifeStage.CLAIMED),
+    Outcome.NEW: (LifeStage.NEW, LifeStage.WAITING),
+    Outcome.UNALLOCATED: (LifeStage.NEW,),
+    Outcome.LIMITED: tuple(LifeStage),  # it may only mean that the node did not know the present limits
 }
 """The states in which a task may be if the ledger gives this answer without changing anything."""
 
-_TAKEN: Mapping[str | Result | Verdict, tuple[State, ...]] = {
-    "CANCEL": (State.CANCELLED,),
-    "REVIVE": (State.WAITING,),
-    "HOLD": (State.NEW, State.WAITING),
-    Verdict.EXECUTED: (State.EXECUTED,),
-    Verdict.NOT_EXECUTED: (State.WAITING,),
-    Verdict.HELD: (State.SUSPECT,),
+_TAKEN: Mapping[str | Result | Verdict, tuple[LifeStage, ...]] = {
+    "CANCEL": (LifeStage.CANCELLED,),
+    "REVIVE": (LifeStage.WAITING,),
+    "HOLD": (LifeStage.NEW, LifeStage.WAITING),
+    Verdict.EXECUTED: (LifeStage.EXECUTED,),
+    Verdict.NOT_EXECUTED: (LifeStage.WAITING,),
+    Verdict.HELD: (LifeStage.SUSPECT,),
 }
 """The states in which a task may be after a command was accepted. For settlements the log itself has the new
 state."""
@@ -102,7 +102,7 @@ def _fits(
     outcome = asked.outcome
     assert outcome is not None
     under = (asked.fence, asked.session)
-    is_open = any(each.state is State.CLAIMED and each[2:] == under for each in standings)
+    is_open = any(each.state is LifeStage.CLAIMED and each[2:] == under for each in standings)
     if asked.kind == "SETTLE":
         taken = (asked.index, asked.id, asked.fence) in settled
         if outcome is Outcome.SETTLED:
@@ -117,10 +117,10 @@ def _fits(
         return sessions.may_be_closed(asked.session, asked.index)
     if outcome is Outcome.FENCED:
         return asked.kind == "SETTLE" or any(
-            each.state is State.SUSPECT and each.fence != asked.fence for each in standings
+            each.state is LifeStage.SUSPECT and each.fence != asked.fence for each in standings
         )
     if outcome is Outcome.HELD and asked.kind == "CLAIM":
-        return any(each.state is State.CLAIMED and each.session != asked.session for each in standings)
+        return any(each.state is LifeStage.CLAIMED and each.session != asked.session for each in standings)
     states = _TAKEN.get(asked.result or asked.kind, ()) if outcome is Outcome.SETTLED else _FITS[outcome]
     return any(each.state in states for each in standings)
 

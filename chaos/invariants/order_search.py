@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from oncekeeper.chaos.invariants.task_life import State
+from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -20,20 +20,20 @@ from oncekeeper.raft.ledger.commands import Outcome, Result, Verdict
 STEPS_MAX = 200_000
 """For one task. The search can take exponential time."""
 _NEVER = 1 << 63
-_MAY_START = (State.NEW, State.WAITING)
+_MAY_START = (LifeStage.NEW, LifeStage.WAITING)
 _SHOWS = {
-    Outcome.EXECUTED: State.EXECUTED,
-    Outcome.CANCELLED: State.CANCELLED,
-    Outcome.DEAD: State.DEAD,
-    Outcome.SUSPECT: State.SUSPECT,
-    Outcome.EARLY: State.WAITING,
-    Outcome.UNALLOCATED: State.NEW,
+    Outcome.EXECUTED: LifeStage.EXECUTED,
+    Outcome.CANCELLED: LifeStage.CANCELLED,
+    Outcome.DEAD: LifeStage.DEAD,
+    Outcome.SUSPECT: LifeStage.SUSPECT,
+    Outcome.EARLY: LifeStage.WAITING,
+    Outcome.UNALLOCATED: LifeStage.NEW,
 }
-_SETTLES = {Result.DONE: State.EXECUTED, Result.DEAD: State.DEAD, Result.DOUBT: State.SUSPECT}
+_SETTLES = {Result.DONE: LifeStage.EXECUTED, Result.DEAD: LifeStage.DEAD, Result.DOUBT: LifeStage.SUSPECT}
 
 
 class _Task(NamedTuple):
-    state: State = State.NEW
+    state: LifeStage = LifeStage.NEW
     fence: int = 0
     holder: int = 0
     """The session of the open claim; 0: there is none."""
@@ -96,15 +96,15 @@ def _search(events: Sequence[_Timed]) -> str:
 
 
 def _answered(task: _Task, asked: h.Operation) -> Iterator[_Task]:
-    is_open = task == (State.CLAIMED, asked.fence, asked.session)
+    is_open = task == (LifeStage.CLAIMED, asked.fence, asked.session)
     match asked.outcome:
         case Outcome.GRANTED:
             yield from _granted(task, asked.fence, asked.session)
         case Outcome.SETTLED:
-            if task.fence == asked.fence and (is_open or task.state is not State.CLAIMED):
+            if task.fence == asked.fence and (is_open or task.state is not LifeStage.CLAIMED):
                 yield _settled(task, asked.result if isinstance(asked.result, Result) else Result.DONE)
         case Outcome.HELD:
-            if task.state is State.CLAIMED and task.holder != asked.session:
+            if task.state is LifeStage.CLAIMED and task.holder != asked.session:
                 yield task
         case Outcome.FENCED:
             if not is_open:
@@ -120,27 +120,31 @@ def _decided(task: _Task, decision: h.Decision) -> Iterator[_Task]:
             yield from _granted(task, fence, session)
         case h.Settled(fence=task.fence, result=result):
             yield _settled(task, result)
-        case h.Suspected(fence=task.fence) if task.state in (State.CLAIMED, State.SUSPECT):
-            yield _Task(State.SUSPECT, task.fence)
-        case h.Ruled(fence=task.fence, verdict=verdict) if task.state is State.SUSPECT:
+        case h.Suspected(fence=task.fence) if task.state in (LifeStage.CLAIMED, LifeStage.SUSPECT):
+            yield _Task(LifeStage.SUSPECT, task.fence)
+        case h.Ruled(fence=task.fence, verdict=verdict) if task.state is LifeStage.SUSPECT:
             if verdict is Verdict.NOT_EXECUTED:  # it is dead if that was its last attempt
-                yield from (_Task(State.WAITING, task.fence), _Task(State.DEAD, task.fence))
+                yield from (_Task(LifeStage.WAITING, task.fence), _Task(LifeStage.DEAD, task.fence))
             else:
-                yield _Task(State.EXECUTED, task.fence) if verdict is Verdict.EXECUTED else task
+                yield _Task(LifeStage.EXECUTED, task.fence) if verdict is Verdict.EXECUTED else task
         case h.Cancelled() if task.state in _MAY_START:
-            yield _Task(State.CANCELLED, task.fence)
-        case h.Revived() if task.state in (State.DEAD, State.CANCELLED):
-            yield _Task(State.WAITING, task.fence)
+            yield _Task(LifeStage.CANCELLED, task.fence)
+        case h.Revived() if task.state in (LifeStage.DEAD, LifeStage.CANCELLED):
+            yield _Task(LifeStage.WAITING, task.fence)
         case h.Testified() | h.Postponed():
             yield task
 
 
 def _granted(task: _Task, fence: int, session: int) -> Iterator[_Task]:
-    claimed = _Task(State.CLAIMED, fence, session)
+    claimed = _Task(LifeStage.CLAIMED, fence, session)
     if task == claimed or (task.state in _MAY_START and fence > task.fence):  # a session may ask again
         yield claimed
 
 
 def _settled(task: _Task, result: Result) -> _Task:
     """A settlement changes nothing if it is a repetition, or counts as testimony."""
-    return _Task(_SETTLES.get(result, State.WAITING), task.fence) if task.state is State.CLAIMED else task
+    return (
+        _Task(_SETTLES.get(result, LifeStage.WAITING), task.fence)
+        if task.state is LifeStage.CLAIMED
+        else task
+    )

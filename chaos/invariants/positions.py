@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from oncekeeper.chaos.invariants.task_life import TERMINAL, State, lives
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, lives
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import id_text
 
@@ -16,7 +16,7 @@ def positions_pass_nothing_open(history: History) -> list[str]:
     for placed in history.placed:
         if placed.offset >= committed.get(placed.partition, 0) or placed.id in history.aside:
             continue
-        state = known[placed.id].state if placed.id in known else State.NEW
+        state = known[placed.id].state if placed.id in known else LifeStage.NEW
         if state not in TERMINAL:
             wrong.append(
                 f"{id_text(placed.id)}: passed by position {committed[placed.partition]} of partition "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from oncekeeper.chaos.invariants.task_life import State, lives
+from oncekeeper.chaos.invariants.task_life import LifeStage, lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 
@@ -76,9 +76,9 @@ def counters_are_true(history: History) -> list[str]:
         return []
     states = [life.state for life in lives(history).values()]
     true = h.Counted(
-        executed=states.count(State.EXECUTED),
-        dead=states.count(State.DEAD),
-        cancelled=states.count(State.CANCELLED),
-        suspect=states.count(State.SUSPECT),
+        executed=states.count(LifeStage.EXECUTED),
+        dead=states.count(LifeStage.DEAD),
+        cancelled=states.count(LifeStage.CANCELLED),
+        suspect=states.count(LifeStage.SUSPECT),
     )
     return [] if true == history.counted else [f"shown {history.counted}, the history has {true}"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from oncekeeper.chaos.invariants.task_life import State, lives
+from oncekeeper.chaos.invariants.task_life import LifeStage, lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -47,7 +47,7 @@ def no_suspect_waits_where_evidence_exists(history: History) -> list[str]:
     return [
         f"{id_text(life.id)}: a suspect since index {life.suspected_at}, and its policy needs no human"
         for life in lives(history).values()
-        if life.state is State.SUSPECT
+        if life.state is LifeStage.SUSPECT
         and life.id in history.submitted
         and history.submitted[life.id].policy != "hold"
     ]

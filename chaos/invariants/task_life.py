@@ -22,7 +22,7 @@ from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
 from oncekeeper.raft.ledger.suspects import TESTIMONY
 
 
-class State(Enum):
+class LifeStage(Enum):
     NEW = "new"
     CLAIMED = "claimed"
     WAITING = "waiting"
@@ -32,32 +32,32 @@ class State(Enum):
     CANCELLED = "cancelled"
 
 
-TERMINAL = (State.EXECUTED, State.DEAD, State.CANCELLED)
+TERMINAL = (LifeStage.EXECUTED, LifeStage.DEAD, LifeStage.CANCELLED)
 
 
 class Standing(NamedTuple):
     """The state of a task from the entry ``since`` on."""
 
     since: int
-    state: State
+    state: LifeStage
     fence: int = 0
     """The fence of the last claim; 0: there was none."""
     session: int = 0
     """The session that made the last claim."""
 
 
-UNTOUCHED = Standing(0, State.NEW)
+UNTOUCHED = Standing(0, LifeStage.NEW)
 
 
 @dataclass
-class Life:
+class TaskLife:
     """Follows one task through all decisions, and collects in ``wrong`` those that were not allowed."""
 
     id: TaskId
     forgets: bool = False
     """Whether the ledger may forget the task's attempts, and that it was executed, dead or cancelled. Even then it
     must not start again."""
-    state: State = State.NEW
+    state: LifeStage = LifeStage.NEW
     fence: int = 0
     session: int = 0
     attempt: int = 1
@@ -91,77 +91,77 @@ class Life:
             case h.Settled(index, _, fence, result):
                 self._settled(index, fence, result)
             case h.Suspected(index, _, fence):
-                if self.state is not State.CLAIMED or fence != self.fence:
+                if self.state is not LifeStage.CLAIMED or fence != self.fence:
                     self._bad(decision, "is no open claim")
-                self.state, self.suspected_at = State.SUSPECT, index
+                self.state, self.suspected_at = LifeStage.SUSPECT, index
             case h.Testified(_, _, fence, _, fact):
-                if self.state is not State.SUSPECT or fence != self.fence:
+                if self.state is not LifeStage.SUSPECT or fence != self.fence:
                     self._bad(decision, "is no suspect")
                 self._word = fact
             case h.Ruled(index, _, fence, verdict, by):
-                if self.state is not State.SUSPECT or fence != self.fence:
+                if self.state is not LifeStage.SUSPECT or fence != self.fence:
                     self._bad(decision, "is no suspect")
                 self._ruled(index, verdict, by)
-            case h.Cancelled() if self.forgets and self.state is State.EXECUTED:
+            case h.Cancelled() if self.forgets and self.state is LifeStage.EXECUTED:
                 # the ledger has forgotten the task, so it may be cancelled like a new one; but it must not start
                 # again
                 return
             case h.Cancelled():
-                if self.state not in (State.NEW, State.WAITING) and not self._may_be_forgotten:
+                if self.state not in (LifeStage.NEW, LifeStage.WAITING) and not self._may_be_forgotten:
                     self._bad(decision, "had started or ended")
-                self.state = State.CANCELLED
+                self.state = LifeStage.CANCELLED
             case h.Revived():
                 self._revived(decision)
             case h.Postponed(hold_ms=hold_ms):
                 if self._may_be_forgotten:
                     return  # the ledger has forgotten the task and lets it wait; that does not allow it to start
-                if self.state not in (State.NEW, State.WAITING):
+                if self.state not in (LifeStage.NEW, LifeStage.WAITING):
                     self._bad(decision, "had started or ended")
                 elif hold_ms:
-                    self.state = State.WAITING
+                    self.state = LifeStage.WAITING
             case _:
                 assert_never(decision)
         self.standings.append(Standing(decision.index, self.state, self.fence, self.session))
 
     @property
     def _may_be_forgotten(self) -> bool:
-        return self.forgets and self.state in (State.DEAD, State.CANCELLED)
+        return self.forgets and self.state in (LifeStage.DEAD, LifeStage.CANCELLED)
 
     def _bad(self, decision: h.Decision, why: str) -> None:
         self.wrong.append(f"{id_text(self.id)}: {decision} of what {why} (it is {self.state.value})")
 
     def _claimed(self, claim: h.Claimed) -> None:
-        if self.state is State.CLAIMED and (claim.fence, claim.session) == (self.fence, self.session):
+        if self.state is LifeStage.CLAIMED and (claim.fence, claim.session) == (self.fence, self.session):
             return  # the same session asked again, and got the same answer
-        if self.state not in (State.NEW, State.WAITING):
+        if self.state not in (LifeStage.NEW, LifeStage.WAITING):
             self._bad(claim, "may not be claimed")
         elif claim.attempt != self.attempt and not self.forgets:
             self._bad(claim, f"is to run for the {self.attempt}. time")
         if claim.fence != claim.index:
             self._bad(claim, "has another fence than its entry")
-        self.state, self.fence, self.session = State.CLAIMED, claim.fence, claim.session
+        self.state, self.fence, self.session = LifeStage.CLAIMED, claim.fence, claim.session
         self.attempt = claim.attempt
         self._is_revived = False
         self.fences.append(claim.fence)
 
     def _settled(self, index: int, fence: int, result: Result) -> None:
-        if self.state is State.SUSPECT and fence == self.fence and result is Result.DEAD:
+        if self.state is LifeStage.SUSPECT and fence == self.fence and result is Result.DEAD:
             self._dead_by_word = index  # the next testimony must say "failed", and this was the last attempt
-        if self.state is not State.CLAIMED:
+        if self.state is not LifeStage.CLAIMED:
             return  # a repeated settlement, or one that counts as testimony; the next events tell what it changed
         if fence != self.fence:
             self.wrong.append(f"{id_text(self.id)}: settled under {fence}, claimed under {self.fence}")
         match result:
             case Result.DONE:
-                self.state = State.EXECUTED
+                self.state = LifeStage.EXECUTED
             case Result.DEAD:
-                self.state = State.DEAD
+                self.state = LifeStage.DEAD
             case Result.RETRY:
-                self.state = State.WAITING
+                self.state = LifeStage.WAITING
                 self.attempt += 1
                 self.reruns += 1
             case Result.RELEASED:
-                self.state = State.WAITING
+                self.state = LifeStage.WAITING
             case Result.DOUBT:
                 pass  # the event Suspected follows
 
@@ -170,11 +170,11 @@ class Life:
             return
         self.by = by
         if verdict is Verdict.EXECUTED:
-            self.state = State.EXECUTED
+            self.state = LifeStage.EXECUTED
         elif self._dead_by_word == index:
-            self.state = State.DEAD
+            self.state = LifeStage.DEAD
         else:
-            self.state = State.WAITING
+            self.state = LifeStage.WAITING
             self.reruns += 1
             self.rulings += by != TESTIMONY
             # A task that never started keeps the number of its attempt. After a failure or a ruling the number
@@ -182,29 +182,29 @@ class Life:
             self.attempt += by != TESTIMONY or self._word is not Fact.NEVER_STARTED
 
     def _revived(self, decision: h.Revived) -> None:
-        if self.state is State.WAITING and self._is_revived:
+        if self.state is LifeStage.WAITING and self._is_revived:
             return  # the same request again, with the same answer
-        if self.state not in (State.DEAD, State.CANCELLED):
+        if self.state not in (LifeStage.DEAD, LifeStage.CANCELLED):
             self._bad(decision, "was neither dead nor cancelled")
-        self.state, self.attempt, self._is_revived = State.WAITING, 1, True
+        self.state, self.attempt, self._is_revived = LifeStage.WAITING, 1, True
         self.revivals += 1
 
 
-_known: WeakKeyDictionary[History, tuple[list[h.Decision], int, dict[TaskId, Life]]] = WeakKeyDictionary()
+_known: WeakKeyDictionary[History, tuple[list[h.Decision], int, dict[TaskId, TaskLife]]] = WeakKeyDictionary()
 """The lives of the tasks of each history, with the decisions from which they were made. Cached, because many
 checkers need them."""
 
 
-def lives(history: History) -> dict[TaskId, Life]:
+def lives(history: History) -> dict[TaskId, TaskLife]:
     decisions = history.decisions
     known = _known.get(history)
     if known is not None and known[0] is decisions and known[1] == len(decisions):
         return known[2]
-    found: dict[TaskId, Life] = {}
+    found: dict[TaskId, TaskLife] = {}
     for decision in decisions:
         life = found.get(decision.id)
         if life is None:
-            life = found[decision.id] = Life(decision.id, history.forgets)
+            life = found[decision.id] = TaskLife(decision.id, history.forgets)
         life.on(decision)
     _known[history] = (decisions, len(decisions), found)
     return found

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from oncekeeper.chaos.invariants.task_life import TERMINAL, Life, State, lives
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife, lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
@@ -21,7 +21,7 @@ def each_acknowledged_task_ends_once(history: History) -> list[str]:
     known = lives(history)
     for submitted in history.submitted.values():
         life = known.get(submitted.id)
-        state = life.state if life is not None else State.NEW
+        state = life.state if life is not None else LifeStage.NEW
         if submitted.acknowledged and state not in TERMINAL:
             wrong.append(f"{id_text(submitted.id)} ({submitted.policy}): acknowledged, and is {state.value}")
     return wrong
@@ -44,7 +44,7 @@ def effects_are_as_many_as_allowed(history: History) -> list[str]:
     known, effects = lives(history), history.effects_by_id()
     entered = set() if history.sink_is_exact else {each.id for each in history.starts}
     for submitted in history.submitted.values():
-        life = known.get(submitted.id) or Life(submitted.id)
+        life = known.get(submitted.id) or TaskLife(submitted.id)
         count = len(effects.get(submitted.id, ()))
         least, most = _allowed(life, submitted.policy)
         if submitted.id in entered:
@@ -57,8 +57,8 @@ def effects_are_as_many_as_allowed(history: History) -> list[str]:
     return wrong
 
 
-def _allowed(life: Life, policy: str) -> tuple[int, int]:
-    executed = life.state is State.EXECUTED
+def _allowed(life: TaskLife, policy: str) -> tuple[int, int]:
+    executed = life.state is LifeStage.EXECUTED
     # a policy or a person closed the task, without looking for its effect
     told = executed and life.by not in ("", "testimony", "check")
     least = 1 if executed and not told else 0
@@ -67,15 +67,15 @@ def _allowed(life: Life, policy: str) -> tuple[int, int]:
         most = 1
     else:
         most += _permitted(life, policy)
-    if life.state is State.NEW:
+    if life.state is LifeStage.NEW:
         most = 0
-    elif life.state is State.CANCELLED:
+    elif life.state is LifeStage.CANCELLED:
         # The task was cancelled while it waited for its next attempt. The lost attempt may have taken effect.
         most = _permitted(life, policy)
     return least, most
 
 
-def _permitted(life: Life, policy: str) -> int:
+def _permitted(life: TaskLife, policy: str) -> int:
     """Returns how many additional effects were allowed. With "rerun" there may be one for each attempt that did not
     succeed. With "hold" only a person can allow one."""
     return {"rerun": life.reruns, "hold": life.rulings}.get(policy, 0)

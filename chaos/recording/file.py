@@ -126,7 +126,7 @@ def _events_in(lines: Iterator[Any], history: History) -> Iterator[h.HistoryEven
     lines = chain((first,), lines)
     if "event" not in first:
         yield from first_format.events_of(
-            (msgspec.convert(each, first_format.Line) for each in lines), history
+            (msgspec.convert(each, first_format.FirstFormatLine) for each in lines), history
         )
         return
     for line in lines:

@@ -16,7 +16,7 @@ from oncekeeper.dedup.ids import parse_id
 from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
 
 
-class Line(msgspec.Struct, frozen=True):
+class FirstFormatLine(msgspec.Struct, frozen=True):
     t_ns: int
     process: str
     kind: str
@@ -42,9 +42,9 @@ class Line(msgspec.Struct, frozen=True):
     counts: dict[str, int] = {}
 
 
-def events_of(lines: Iterable[Line], history: h.History) -> Iterable[h.HistoryEvent]:
+def events_of(lines: Iterable[FirstFormatLine], history: h.History) -> Iterable[h.HistoryEvent]:
     """Yields the events in these lines. What is no event goes into ``history``."""
-    calls: dict[tuple[str, str, int, str], Line] = {}
+    calls: dict[tuple[str, str, int, str], FirstFormatLine] = {}
     for line in lines:
         operation = line.process, line.kind, line.op, line.id
         if line.phase == "call":
@@ -60,7 +60,7 @@ def events_of(lines: Iterable[Line], history: h.History) -> Iterable[h.HistoryEv
     yield from (_operation(call, None) for call in calls.values())
 
 
-def _operation(call: Line, answer: Line | None) -> h.Operation:
+def _operation(call: FirstFormatLine, answer: FirstFormatLine | None) -> h.Operation:
     return h.Operation(
         call.process,
         call.op,
@@ -75,7 +75,7 @@ def _operation(call: Line, answer: Line | None) -> h.Operation:
     )
 
 
-def _decision(line: Line) -> h.Decision:
+def _decision(line: FirstFormatLine) -> h.Decision:
     about, word = (line.index, parse_id(line.id)), line.outcome.upper()
     match line.kind:
         case "CLAIM":
@@ -95,7 +95,7 @@ def _decision(line: Line) -> h.Decision:
     raise ValueError(f"kind={line.kind!r} is no decision of the ledger")
 
 
-def _observed(line: Line) -> h.HistoryEvent:
+def _observed(line: FirstFormatLine) -> h.HistoryEvent:
     t_ns, counts = line.t_ns, line.counts
     match line.kind:
         case "SUBMIT" if line.outcome == "failed":

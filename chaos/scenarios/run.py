@@ -14,7 +14,7 @@ from typing import Any
 
 from oncekeeper.chaos.harness.nodes import Nodes, NotInTime, Target
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy, ToxiproxyFailed, find_server
-from oncekeeper.chaos.invariants.check import Found, judge
+from oncekeeper.chaos.invariants.check import InvariantResult, judge
 from oncekeeper.chaos.invariants.claims import zombies
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.gather import gather
@@ -66,7 +66,7 @@ def in_a_row(name: str, scenarios: Sequence[Scenario]) -> Scenario:
 
 
 @dataclass(frozen=True)
-class Plan:
+class ScenarioPlan:
     target: Target = field(default_factory=Target)
     kinds: tuple[Kind, ...] = OWN
     seed: int = 0
@@ -77,7 +77,7 @@ class Run:
     scenario: Scenario
     seed: int
     history: History = field(default_factory=History)
-    found: list[Found] = field(default_factory=list)
+    found: list[InvariantResult] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
     bounds: list[Bound] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -119,7 +119,7 @@ class Run:
         }
 
 
-def play(scenario: Scenario, plan: Plan, logs: Path) -> Run:
+def play(scenario: Scenario, plan: ScenarioPlan, logs: Path) -> Run:
     """Plays a scenario once. If it fails, the nodes' logs are copied to ``logs``."""
     run = Run(scenario, plan.seed)
     run.skipped = scenario.needs()
@@ -141,7 +141,7 @@ def play(scenario: Scenario, plan: Plan, logs: Path) -> Run:
     return run
 
 
-def _play_on(nodes: Nodes, run: Run, plan: Plan) -> None:
+def _play_on(nodes: Nodes, run: Run, plan: ScenarioPlan) -> None:
     scenario = run.scenario
     load = Load(nodes.client, nodes.history, plan.kinds)
     stage = Stage(nodes, load, plan.kinds, random.Random(plan.seed))

@@ -16,8 +16,8 @@ from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, note, print
 from oncekeeper.node.cluster.cores import usable_cores
 
 if TYPE_CHECKING:
-    from oncekeeper.chaos.simulation.runner import Outcome
-    from oncekeeper.chaos.simulation.world import Options
+    from oncekeeper.chaos.simulation.runner import RunOutcome
+    from oncekeeper.chaos.simulation.world import RunOptions
 
 SEEDS_MAX = 10_000_000
 JOBS_MAX = 256
@@ -59,8 +59,8 @@ def simulate(
 ) -> int:
     """Run clusters of simulated machines, links, disks and clocks; check that nothing is lost or done twice."""
     from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
-    from oncekeeper.chaos.simulation.simulated_cluster import Cluster
-    from oncekeeper.chaos.simulation.world import Options
+    from oncekeeper.chaos.simulation.simulated_cluster import SimulatedCluster
+    from oncekeeper.chaos.simulation.world import RunOptions
 
     first = 0 if seed is None else seed
     count = seeds or (200 if seed is None else 1)
@@ -70,8 +70,8 @@ def simulate(
     if nodes not in (0, 2, 3, 5):
         raise CliError(f"nodes={nodes} must be 2, 3 or 5 (0: by seed)", BAD_USAGE)
     if fault:
-        _known("fault", "kind of fault", fault, Cluster(0, Options()).faults.kinds)
-    options = Options(
+        _known("fault", "kind of fault", fault, SimulatedCluster(0, RunOptions()).faults.kinds)
+    options = RunOptions(
         nodes=nodes,
         only_faults=_numbers(only_faults),
         fault=fault,
@@ -113,11 +113,11 @@ def _known(option: str, what: str, name: str, known: Collection[str]) -> None:
         raise CliError(f"{option}={name!r} is no {what}: {hint}", BAD_USAGE)
 
 
-def _seeds(seeds: Sequence[int], options: Options, jobs: int, plant: str, quiet: bool, json: bool) -> int:
+def _seeds(seeds: Sequence[int], options: RunOptions, jobs: int, plant: str, quiet: bool, json: bool) -> int:
     from oncekeeper.chaos.simulation.runner import replay_command, run_many
 
     began = time.monotonic()
-    failed: list[Outcome] = []
+    failed: list[RunOutcome] = []
     reached: Counter[str] = Counter()
     tasks = effects = 0
     virtual_s = 0.0
@@ -157,7 +157,7 @@ def _seeds(seeds: Sequence[int], options: Options, jobs: int, plant: str, quiet:
     return FAILED if failed else DONE
 
 
-def _line(outcome: Outcome) -> str:
+def _line(outcome: RunOutcome) -> str:
     word = "FAILED" if outcome.failed else "ok"
     faults = ", ".join(f"{name} x{n}" if n > 1 else name for name, n in Counter(outcome.faults).items())
     head = (
@@ -170,7 +170,7 @@ def _line(outcome: Outcome) -> str:
     return f"{head}\n    invariant {violation.invariant}: {violation.what}"
 
 
-def _document(outcome: Outcome, options: Options, plant: str) -> dict[str, object]:
+def _document(outcome: RunOutcome, options: RunOptions, plant: str) -> dict[str, object]:
     from oncekeeper.chaos.simulation.runner import replay_command
 
     return {
@@ -183,7 +183,7 @@ def _document(outcome: Outcome, options: Options, plant: str) -> dict[str, objec
     }
 
 
-def _plants(names: Sequence[str], seeds: Sequence[int], options: Options, jobs: int, json: bool) -> int:
+def _plants(names: Sequence[str], seeds: Sequence[int], options: RunOptions, jobs: int, json: bool) -> int:
     from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
     from oncekeeper.chaos.simulation.runner import find_plants
 

@@ -66,7 +66,7 @@ class Known:
         return range((begin_ms // step + 1) * step, until_ms + 1, step)
 
 
-class Timetables:
+class ExpectedFirings:
     def __init__(self, record: RunRecord, late_ms: int) -> None:
         self._record = record
         self._late_ms = late_ms

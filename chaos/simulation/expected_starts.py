@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from oncekeeper.chaos.invariants.task_life import Life, State
+from oncekeeper.chaos.invariants.task_life import LifeStage, TaskLife
 from oncekeeper.dedup.ids import TaskId
 
 MOVED, REFUSED, UNKNOWN = "moved", "refused", "unknown"
@@ -24,7 +24,7 @@ class _Due:
 
 
 class ExpectedStarts:
-    def __init__(self, lives: Mapping[TaskId, Life], reached: set[str]) -> None:
+    def __init__(self, lives: Mapping[TaskId, TaskLife], reached: set[str]) -> None:
         """``lives`` are those of all tasks; ``reached`` takes what happened at least once."""
         self._lives = lives
         self._reached = reached
@@ -58,7 +58,7 @@ class ExpectedStarts:
     def waits_for_long(self, task_id: TaskId) -> bool:
         """Whether the task is cancelled, and its message says that it is due long after the run."""
         life = self._lives.get(task_id)
-        return task_id in self.far and life is not None and life.state is State.CANCELLED
+        return task_id in self.far and life is not None and life.state is LifeStage.CANCELLED
 
     def asked(self, task_id: TaskId, due_ms: int) -> int:
         due = self._due[task_id]

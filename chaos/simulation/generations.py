@@ -26,17 +26,17 @@ from msgspec.structs import replace
 
 import oncekeeper.chaos.simulation.world
 import oncekeeper.node.node
-import oncekeeper.node.recovery.restored
+import oncekeeper.node.recovery.recovery
 import oncekeeper.node.session.generation
 from oncekeeper.chaos.simulation.machines.disk import Disk
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
-from oncekeeper.chaos.simulation.machines.loop import Clock, current
+from oncekeeper.chaos.simulation.machines.loop import SimulatedClock, current
 from oncekeeper.chaos.simulation.machines.machine import DATA, Machine
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import SimulatedRestoreNote
 from oncekeeper.chaos.simulation.patches import patched, stand_ins
 from oncekeeper.chaos.simulation.workload import HANDLERS, OTHER_QUEUE
-from oncekeeper.chaos.simulation.world import EPOCH_MS, PARTITIONS, SESSIONS, Options, World
+from oncekeeper.chaos.simulation.world import EPOCH_MS, PARTITIONS, SESSIONS, RunOptions, World
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.memory import MemoryLog
@@ -48,7 +48,7 @@ from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, PutQueue
 from oncekeeper.raft.ledger.versions import NEWEST
 
 KEPT, OLDER, EMPTY = STATES = ("kept", "older", "empty")
-OPTIONS = Options(nodes=3, faults=False)
+OPTIONS = RunOptions(nodes=3, faults=False)
 STEP_S = 0.1
 BACKLOG = 150
 LEASE_MS = 2_000
@@ -82,7 +82,7 @@ def all_losses() -> list[Disaster]:
 
 
 @dataclass
-class Outcome:
+class GenerationOutcome:
     wrong: list[str] = field(default_factory=list)
     was_recovered: bool = False
 
@@ -191,12 +191,12 @@ class _Run:
     def __init__(self, loss: Disaster, seed: int) -> None:
         self.loss = loss
         self.scheduler = World(seed, OPTIONS).scheduler
-        self.wall_ms = Clock(self.scheduler, 1.0, EPOCH_MS).wall_ms
+        self.wall_ms = SimulatedClock(self.scheduler, 1.0, EPOCH_MS).wall_ms
         self.database: sqlite3.Connection = MemoryLog(PARTITIONS)._database
         self.log_life = 1
         self.effects: Counter[TaskId] = Counter()
         self.given: Counter[int] = Counter()
-        self.outcome = Outcome()
+        self.outcome = GenerationOutcome()
         self.programs = _Connection(self)
         self.first, self.second = _Site(self), _Site(self)
 
@@ -377,27 +377,31 @@ class _Run:
             self.scheduler.now = then
 
 
-def run_loss(loss: Disaster, seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> Outcome:
+def run_loss(
+    loss: Disaster, seed: int, plant: Callable[[], Any] = contextlib.nullcontext
+) -> GenerationOutcome:
     """``plant`` is a context manager that plants a bug for the time of the run."""
     return _tell(_Run.run, loss, seed, plant)
 
 
-def run_survivor(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> Outcome:
+def run_survivor(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
     """Two nodes are lost while tasks wait for a limit and in a paused queue. The third one has lagged behind."""
     return _tell(_Run.run_survivor, Disaster((OLDER, EMPTY, EMPTY), KEPT), seed, plant)
 
 
-def run_cut(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> Outcome:
+def run_cut(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
     """One node reaches the other nodes, but not the log. The others must run its tasks."""
     return _tell(_Run.run_cut, Disaster((KEPT,) * 3, KEPT), seed, plant)
 
 
-def _tell(story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Callable[[], Any]) -> Outcome:
+def _tell(
+    story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Callable[[], Any]
+) -> GenerationOutcome:
     shared: list[tuple[Any, str, Any]] = [
         (oncekeeper.node.node, "plugin_of", lambda _: SimpleNamespace(is_of_one_machine=False)),
         (SimulatedRestoreNote, "is_exact", False),
         (oncekeeper.node.session.generation, "LEASE_MS", LEASE_MS),
-        (oncekeeper.node.recovery.restored, "LEASE_MS", LEASE_MS),
+        (oncekeeper.node.recovery.recovery, "LEASE_MS", LEASE_MS),
     ]
     with patched(seed, OPTIONS), stand_ins(shared), plant():
         run = _Run(loss, seed)

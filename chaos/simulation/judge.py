@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from oncekeeper.chaos.invariants.task_life import TERMINAL, Life, State
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.operations import Call, answered
 from oncekeeper.chaos.recording.replay import decisions_of, sessions_of
-from oncekeeper.chaos.simulation.expected_firings import Timetables
-from oncekeeper.chaos.simulation.expected_links import LINKS, ExpectedLinks
+from oncekeeper.chaos.simulation.expected_dependents import LINKS, ExpectedDependents
+from oncekeeper.chaos.simulation.expected_firings import ExpectedFirings
 from oncekeeper.chaos.simulation.expected_losses import ExpectedLosses
 from oncekeeper.chaos.simulation.expected_starts import ExpectedStarts
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
@@ -50,7 +50,7 @@ class Judge(RunRecord):
         """``happened`` tells faults which decisions were made. ``lease_left_ms`` returns the rest of a node's
         lease."""
         super().__init__(scheduler)
-        self.lives: dict[TaskId, Life] = {}
+        self.lives: dict[TaskId, TaskLife] = {}
         self.canonical: dict[int, bytes] = {}
         self.highest = 0
         self.last_id = 0
@@ -58,9 +58,9 @@ class Judge(RunRecord):
         self.digests: dict[int, tuple[str, bytes]] = {}
         self.cancelled: set[TaskId] = set()
         self.expected_starts = ExpectedStarts(self.lives, self.reached)
-        self.expected_links = ExpectedLinks(self.lives, self.reached)
+        self.expected_links = ExpectedDependents(self.lives, self.reached)
         self.expected_losses = ExpectedLosses(self)
-        self.timetables = Timetables(self, late_ms)
+        self.timetables = ExpectedFirings(self, late_ms)
         self.retry_due_ms: dict[TaskId, int] = {}
         self._log = log
         self._happened = happened
@@ -81,10 +81,10 @@ class Judge(RunRecord):
     def callback_raised(self, loop: ProcessLoop, error: BaseException) -> None:
         self.violated(13, f"a callback of {loop.name} raised {error_text(error)}")
 
-    def life(self, task_id: TaskId) -> Life:
+    def life(self, task_id: TaskId) -> TaskLife:
         life = self.lives.get(task_id)
         if life is None:
-            life = self.lives[task_id] = Life(task_id, self.history.forgets)
+            life = self.lives[task_id] = TaskLife(task_id, self.history.forgets)
         return life
 
     # --- the ledger's log ---------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ class Judge(RunRecord):
                 self.expected_links.revived.add(decision.id)
             if isinstance(decision, h.Claimed):
                 due = self.retry_due_ms.pop(decision.id, 0)
-                if life.state is State.WAITING and ledger.now_ms < due:
+                if life.state is LifeStage.WAITING and ledger.now_ms < due:
                     text = f"claimed at {ledger.now_ms} ms of ledger time; its retry is due at {due}"
                     self.violated(12, f"{id_text(decision.id)}: {text}", decision.id)
             if isinstance(decision, h.Ruled) and decision.by.startswith("human:"):
@@ -242,9 +242,13 @@ class Judge(RunRecord):
             text = f'a human\'s "not executed" closes the claim of fence {ruled.fence}, and it took effect'
             self.violated(5, f"{id_text(ruled.id)}: {text}", ruled.id)
 
-    def _retried(self, settled: h.Settled, life: Life, now_ms: int, delay_ms: int) -> None:
+    def _retried(self, settled: h.Settled, life: TaskLife, now_ms: int, delay_ms: int) -> None:
         # Only if this settlement closes the claim. A late one is refused, and delays nothing.
-        if settled.result is c.Result.RETRY and life.state is State.CLAIMED and life.fence == settled.fence:
+        if (
+            settled.result is c.Result.RETRY
+            and life.state is LifeStage.CLAIMED
+            and life.fence == settled.fence
+        ):
             self.retry_due_ms[settled.id] = now_ms + delay_ms
 
     def _lapsed(self, event: c.SessionClosed) -> None:
@@ -270,7 +274,7 @@ class Judge(RunRecord):
         life = self.lives.get(task_id)
         if life is None or work.fence not in life.fences:
             self.violated(4, f"{id_text(task_id)} starts under fence {work.fence}, never granted", task_id)
-        elif life.state is not State.CLAIMED or life.fence != work.fence:
+        elif life.state is not LifeStage.CLAIMED or life.fence != work.fence:
             what = f"starts on {node} under fence {work.fence}, and is {life.state.value} ({life.fence})"
             self.violated(4, f"{id_text(task_id)} {what}: its claim is gone", task_id)
         if task_id in self.cancelled:
@@ -288,7 +292,7 @@ class Judge(RunRecord):
         self.history.effects.append(h.Effect(task_id, work.fence, pid, self.t_ns))
         self._acted.add(task_id)
         life = self.lives.get(task_id)
-        if life is not None and (life.state is not State.CLAIMED or life.fence != work.fence):
+        if life is not None and (life.state is not LifeStage.CLAIMED or life.fence != work.fence):
             what = f"takes effect under fence {work.fence}, and is {life.state.value} ({life.fence})"
             self.violated(5, f"{id_text(task_id)} {what}: a zombie", task_id)
 
@@ -319,7 +323,7 @@ class Judge(RunRecord):
                 here = placed.partition == place.partition
                 if here and place.offset <= placed.offset < place.offset + place.count:
                     life = self.lives.get(placed.id)
-                    state = life.state if life is not None else State.NEW
+                    state = life.state if life is not None else LifeStage.NEW
                     elsewhere = self._log.find_parked(_ids(placed.id)) or self._stands_again(placed)
                     if state not in TERMINAL and not elsewhere:
                         self.violated(6, f"{id_text(placed.id)} is dropped, and is {state.value}", placed.id)
@@ -341,8 +345,8 @@ class Judge(RunRecord):
 
     def _passed(self, placed: h.Placed) -> None:
         life = self.lives.get(placed.id)
-        state = life.state if life is not None else State.NEW
-        if state in TERMINAL and state is not State.DEAD:
+        state = life.state if life is not None else LifeStage.NEW
+        if state in TERMINAL and state is not LifeStage.DEAD:
             return
         if state not in TERMINAL and self._log.delays.standing(LogPosition(placed.partition, placed.offset)):
             self.reached.add("delayed tasks kept")
@@ -355,7 +359,7 @@ class Judge(RunRecord):
                 f"{state.value}",
                 placed.id,
             )
-        if state is State.DEAD and not aside:
+        if state is LifeStage.DEAD and not aside:
             self.violated(6, f"{id_text(placed.id)} is dead, and its message is not aside", placed.id)
 
 

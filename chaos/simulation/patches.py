@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-import oncekeeper.dedup.keyed
+import oncekeeper.dedup.key_generation
 import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
 import oncekeeper.node.coordinator.delays
@@ -24,15 +24,15 @@ import oncekeeper.node.pools.slot
 import oncekeeper.node.pools.supervisor
 import oncekeeper.node.session.ledger_comparison
 import oncekeeper.raft.consensus.pysyncobj
-import oncekeeper.raft.storage.snapshot_file
+import oncekeeper.raft.storage.snapshot_store
 from oncekeeper.chaos.simulation.expected_firings import BACKLOG_MAX
 from oncekeeper.chaos.simulation.machines.loop import Killed, current
 from oncekeeper.chaos.simulation.machines.workers import (
     MachineTime,
     SimulatedSupervisor,
-    WorkerProcess,
+    SimulatedWorkerProcess,
 )
-from oncekeeper.chaos.simulation.world import LONG_PAUSE, Options
+from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.coordinator.slices import TaskSlice
@@ -79,14 +79,14 @@ def _library_clock() -> float:
 
 
 @contextlib.contextmanager
-def patched(seed: int, options: Options) -> Iterator[None]:
+def patched(seed: int, options: RunOptions) -> Iterator[None]:
     """Installs the replacements for the time of a run."""
     settings = None
     places: list[tuple[Any, str, Any]] = [
         (oncekeeper.node.pools.pools, "time", MachineTime),
         (oncekeeper.node.pools.pools, "WorkerSupervisor", SimulatedSupervisor),
         (oncekeeper.node.pools.supervisor, "time", MachineTime),
-        (oncekeeper.node.pools.supervisor, "WorkerProcess", WorkerProcess),
+        (oncekeeper.node.pools.supervisor, "WorkerProcess", SimulatedWorkerProcess),
         (oncekeeper.node.pools.slot, "time", MachineTime),
         (oncekeeper.node.chaos_hooks, "die", _die),
         (oncekeeper.message.times, "time", MachineTime),
@@ -101,10 +101,10 @@ def patched(seed: int, options: Options) -> Iterator[None]:
         (Node, "_fatal", _fatal),
         (TaskSlice, "checks_moves", True),
         (oncekeeper.raft.consensus.pysyncobj, "_clock", _library_clock),
-        (oncekeeper.raft.storage.snapshot_file, "_with_pauses", iter),  # those would be pauses in real time
+        (oncekeeper.raft.storage.snapshot_store, "_with_pauses", iter),  # those would be pauses in real time
         # Make the Bloom filter so small and full that it is often wrong, because that must not matter.
-        (oncekeeper.dedup.keyed, "FILTER_KEYS_MIN", 8),
-        (oncekeeper.dedup.keyed, "BloomFilter", CrudeFilter),
+        (oncekeeper.dedup.key_generation, "FILTER_KEYS_MIN", 8),
+        (oncekeeper.dedup.key_generation, "BloomFilter", CrudeFilter),
     ]
     # From this delay on, tasks go to the log's store. In some runs it is short, and in some of these retries go
     # there, too.

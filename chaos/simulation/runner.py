@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.chaos.simulation.run_record import Violation
-from oncekeeper.chaos.simulation.simulated_cluster import Report, run_seed
-from oncekeeper.chaos.simulation.world import Options
+from oncekeeper.chaos.simulation.simulated_cluster import RunReport, run_seed
+from oncekeeper.chaos.simulation.world import RunOptions
 from oncekeeper.dedup.ids import TaskId, id_text
 
 EVENTS_SHOWN = 60
@@ -21,7 +21,7 @@ FAULTS = frozenset({"FAULT", "HEAL", "HEALED", "BOOT", "KILL", "POWER", "FATAL",
 
 
 @dataclass
-class Outcome:
+class RunOutcome:
     """The result of a run. It is small, because thousands of them are sent between processes."""
 
     seed: int
@@ -43,9 +43,9 @@ class Outcome:
         return bool(self.violations)
 
 
-def run_one(seed: int, options: Options, plant: str = "", shrink: bool = True) -> Outcome:
+def run_one(seed: int, options: RunOptions, plant: str = "", shrink: bool = True) -> RunOutcome:
     report = _run(seed, options, plant)
-    outcome = Outcome(
+    outcome = RunOutcome(
         report.seed,
         report.nodes,
         report.digest,
@@ -65,7 +65,7 @@ def run_one(seed: int, options: Options, plant: str = "", shrink: bool = True) -
     return outcome
 
 
-def _run(seed: int, options: Options, plant: str) -> Report:
+def _run(seed: int, options: RunOptions, plant: str) -> RunReport:
     if not plant:
         return run_seed(seed, options)
     bug = BY_NAME[plant]
@@ -73,7 +73,7 @@ def _run(seed: int, options: Options, plant: str) -> Report:
     return run_seed(seed, dataclasses.replace(options, **wanted), bug.put_in)
 
 
-def _shrink(report: Report, options: Options, plant: str) -> tuple[tuple[int, ...], Report]:
+def _shrink(report: RunReport, options: RunOptions, plant: str) -> tuple[tuple[int, ...], RunReport]:
     """Leaves out one fault after the other, as long as the same invariant is violated. (A simple form of delta
     debugging, Zeller 1999.)"""
     kept = options.only_faults if options.only_faults is not None else tuple(range(len(report.faults)))
@@ -86,7 +86,7 @@ def _shrink(report: Report, options: Options, plant: str) -> tuple[tuple[int, ..
     return kept, report
 
 
-def tell(report: Report) -> list[str]:
+def tell(report: RunReport) -> list[str]:
     """Returns what happened to the tasks in the violation, with the faults at that time. If it names no tasks,
     returns the last events of the run."""
     ids = {each for violation in report.violations for each in violation.ids}
@@ -103,7 +103,7 @@ def _line(event: tuple[int, str, str, TaskId | None, str]) -> str:
     return f"{t_ns / 1e9:9.4f} s  {process:7} {kind:13} {id_text(task_id) if task_id is not None else '':8} {text}"
 
 
-def replay_command(outcome: Outcome, options: Options, plant: str) -> str:
+def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
     words = [f"oncekeeper simulate --seed {outcome.seed}"]
     if options.nodes:
         words.append(f"--nodes {options.nodes}")
@@ -125,11 +125,11 @@ def replay_command(outcome: Outcome, options: Options, plant: str) -> str:
 # --- many -------------------------------------------------------------------------------------------------------
 
 
-def _chunk(seeds: Sequence[int], options: Options, plant: str) -> list[Outcome]:
+def _chunk(seeds: Sequence[int], options: RunOptions, plant: str) -> list[RunOutcome]:
     return [run_one(seed, options, plant) for seed in seeds]
 
 
-def run_many(seeds: Sequence[int], options: Options, plant: str, jobs: int) -> Iterator[Outcome]:
+def run_many(seeds: Sequence[int], options: RunOptions, plant: str, jobs: int) -> Iterator[RunOutcome]:
     """Yields the results in the order of the seeds, as soon as they are ready."""
     if jobs == 1 or len(seeds) <= CHUNK:
         for seed in seeds:
@@ -155,7 +155,7 @@ class PlantFound:
     invariant: int | None = None
 
 
-def find_plant(name: str, seeds: Sequence[int], options: Options) -> PlantFound:
+def find_plant(name: str, seeds: Sequence[int], options: RunOptions) -> PlantFound:
     for seed in seeds:
         report = _run(seed, options, name)
         if report.failed:
@@ -164,7 +164,7 @@ def find_plant(name: str, seeds: Sequence[int], options: Options) -> PlantFound:
 
 
 def find_plants(
-    names: Sequence[str], seeds: Sequence[int], options: Options, jobs: int
+    names: Sequence[str], seeds: Sequence[int], options: RunOptions, jobs: int
 ) -> Iterator[PlantFound]:
     with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
         futures = [pool.submit(find_plant, name, seeds, options) for name in names]

@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from oncekeeper.chaos.invariants import check
-from oncekeeper.chaos.invariants.task_life import TERMINAL, State
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.recording import events as h
+from oncekeeper.chaos.simulation.expected_dependents import LINKS
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES
-from oncekeeper.chaos.simulation.expected_links import LINKS
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import ALL_DOWN, FIRING, MOVING
-from oncekeeper.chaos.simulation.faults.random_faults import Faults
+from oncekeeper.chaos.simulation.faults.random_faults import RandomFaults
 from oncekeeper.chaos.simulation.machines.loop import current
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import Process
@@ -31,18 +31,18 @@ from oncekeeper.chaos.simulation.owners import Owners
 from oncekeeper.chaos.simulation.patches import FORGET_MS, patched
 from oncekeeper.chaos.simulation.run_record import Violation, error_text
 from oncekeeper.chaos.simulation.users.burster import Burster
-from oncekeeper.chaos.simulation.users.clients import Clients, Person
+from oncekeeper.chaos.simulation.users.chain_submitter import ChainSubmitter
+from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
 from oncekeeper.chaos.simulation.users.key_giver import KeyGiver
-from oncekeeper.chaos.simulation.users.linkers import Linker
 from oncekeeper.chaos.simulation.users.member_changer import MemberChanger
 from oncekeeper.chaos.simulation.users.partner import Partner
-from oncekeeper.chaos.simulation.users.pausers import Pauser
+from oncekeeper.chaos.simulation.users.pauser import Pauser
+from oncekeeper.chaos.simulation.users.planner import Planner
 from oncekeeper.chaos.simulation.users.poisoner import Poisoner
-from oncekeeper.chaos.simulation.users.reschedulers import FAR_MS, Postponer
-from oncekeeper.chaos.simulation.users.schedulers import Planner
+from oncekeeper.chaos.simulation.users.postponer import FAR_MS, Postponer
 from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED
-from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, Options, World
+from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, RunOptions, World
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import ENQUEUE, Delayed
 from oncekeeper.log.port import Fetched
@@ -60,7 +60,7 @@ STEPS_MAX = 200_000
 
 
 @dataclass
-class Report:
+class RunReport:
     seed: int
     nodes: int
     violations: list[Violation]
@@ -78,8 +78,8 @@ class Report:
         return bool(self.violations)
 
 
-class Cluster:
-    def __init__(self, seed: int, options: Options) -> None:
+class SimulatedCluster:
+    def __init__(self, seed: int, options: RunOptions) -> None:
         self.seed = seed
         world = self.world = World(seed, options)
         self.scheduler = world.scheduler
@@ -89,7 +89,7 @@ class Cluster:
         self.nodes = SimulatedNodes(world)
         self.clients = Clients(world)
         self.clients.people = self._people()
-        self.faults = Faults(world, self.nodes)
+        self.faults = RandomFaults(world, self.nodes)
         self._searched_for: set[Delayed] = set()
 
     @property
@@ -97,7 +97,7 @@ class Cluster:
         """The latest process of each node of the cluster."""
         return {name: self.nodes.processes[name] for name in self.world.names}
 
-    def _people(self) -> list[Person]:
+    def _people(self) -> list[SimulatedUser]:
         """Returns the special clients of this run: some have schedules, and some reschedule delayed tasks."""
         world, clients, draw = self.world, self.clients, self.world.random
         names = draw.choice(((), (), ("a",), ("a", "b"))) if draw.random() < 0.6 else ()
@@ -106,7 +106,7 @@ class Cluster:
             names = (*names, CODED)
         if world.options.fault in (FIRING, ALL_DOWN):
             names = ("a", "b")
-        people: list[Person] = [Planner(clients, name) for name in names]
+        people: list[SimulatedUser] = [Planner(clients, name) for name in names]
         if draw.random() < 0.3 or world.options.fault == MOVING:
             people.append(Postponer(clients))
         if world.options.members:
@@ -123,12 +123,12 @@ class Cluster:
             people.append(Partner(clients, self.seed))
         # The linker also gives up the partner's dependents that cannot go on.
         if (self.seed % 7 < 2 or world.options.links or has_partner) and not world.options.long_lives:
-            people.append(Linker(clients, self.seed))
+            people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.links:
                 world.run_owner = Owners(world, self.seed).run
         return people
 
-    def run(self) -> Report:
+    def run(self) -> RunReport:
         world = self.world
         for name in world.first:
             self.nodes.start(name)
@@ -148,7 +148,7 @@ class Cluster:
         events = repr([event[:3] for event in self.judge.events])
         self.nodes.close()
         self.clients.loop.close_all()
-        return Report(
+        return RunReport(
             seed=self.seed,
             nodes=len(world.first),
             violations=self.judge.violations,
@@ -302,7 +302,7 @@ class Cluster:
                 judge.violated(found.invariant.number, sentence, *ids)
         for task_id, life in judge.lives.items():
             count = self.world.effects[task_id]
-            unseen = life.state is State.EXECUTED and count == 0 and life.by != "policy:skip"
+            unseen = life.state is LifeStage.EXECUTED and count == 0 and life.by != "policy:skip"
             if unseen and task_id in judge.history.submitted:
                 judge.violated(2, f"{id_text(task_id)} is executed, and never took effect", task_id)
 
@@ -337,15 +337,17 @@ def _crc(text: str) -> int:
     return zlib.crc32(text.encode())
 
 
-def run_seed(seed: int, options: Options | None = None, plant: Callable[[], Any] | None = None) -> Report:
+def run_seed(
+    seed: int, options: RunOptions | None = None, plant: Callable[[], Any] | None = None
+) -> RunReport:
     """Runs one seed. ``plant`` is a context manager that plants a bug for the time of the run."""
     collecting = gc.isenabled()
     gc.disable()  # otherwise the time of garbage collections would depend on earlier runs
     try:
         planted = plant() if plant is not None else contextlib.nullcontext()
-        options = options or Options()
+        options = options or RunOptions()
         with patched(seed, options), planted:
-            return Cluster(seed, options).run()
+            return SimulatedCluster(seed, options).run()
     finally:
         current.end()
         if collecting:

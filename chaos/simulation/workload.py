@@ -89,7 +89,7 @@ def with_schedule(handlers: tuple[HandlerInfo, ...], draw: random.Random) -> tup
 
 
 @dataclass(frozen=True)
-class Plan:
+class HandlerPlan:
     """What a handler does in one run."""
 
     before_s: float
@@ -99,7 +99,9 @@ class Plan:
     crash: str = ""
 
 
-def plan(work: Work, draw: random.Random, crash_rate: float, takes_long: bool, faults_s: float) -> Plan:
+def plan(
+    work: Work, draw: random.Random, crash_rate: float, takes_long: bool, faults_s: float
+) -> HandlerPlan:
     """Decides what the handler does in this run. ``crash_rate``: how often a handler kills its worker.
     ``takes_long``: long tasks run longer than a session lasts. ``faults_s``: how long faults may still
     strike. No task takes much longer than that, because the end of the run would wait for it."""
@@ -123,4 +125,4 @@ def plan(work: Work, draw: random.Random, crash_rate: float, takes_long: bool, f
     if work.handler == "slow" and draw.random() < 0.02:
         before = 1.5  # longer than its time to run
     before = min(before, max(0.0, faults_s) + 0.2)
-    return Plan(before, 0.0003 + 0.002 * draw.random(), 0.0002, raises, crash)
+    return HandlerPlan(before, 0.0003 + 0.002 * draw.random(), 0.0002, raises, crash)

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from oncekeeper.chaos.invariants.task_life import TERMINAL
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
 from oncekeeper.chaos.simulation.judge import Judge
-from oncekeeper.chaos.simulation.machines.loop import Actor, Clock, ProcessLoop, Scheduler
+from oncekeeper.chaos.simulation.machines.loop import Actor, ProcessLoop, Scheduler, SimulatedClock
 from oncekeeper.chaos.simulation.machines.network import Network
 from oncekeeper.chaos.simulation.workload import (
     HANDLERS,
@@ -50,7 +50,7 @@ during it."""
 
 
 @dataclass(frozen=True)
-class Options:
+class RunOptions:
     nodes: int = 0
     """The number of nodes. 0: usually three, in every fourth seed five, and in every sixteenth two."""
     faults: bool = True
@@ -92,7 +92,7 @@ class Options:
         return self.upgrade or (seed % 6 == 4 and not (self.members or self.long_lives or self.limits))
 
 
-class NodeLife(Protocol):
+class NodeIncarnation(Protocol):
     """A process of a node, as other nodes, clients and the judge see it (chaos/simulation/machines/process.py)."""
 
     name: str
@@ -107,7 +107,7 @@ class NodeLife(Protocol):
 
 
 class World:
-    def __init__(self, seed: int, options: Options) -> None:
+    def __init__(self, seed: int, options: RunOptions) -> None:
         self.options = options
         self.scheduler = Scheduler(seed)
         self.random = self.scheduler.random
@@ -124,7 +124,7 @@ class World:
         """The nodes with which the cluster began."""
         self.lists: dict[str, tuple[int, dict[str, PeerAddress]]] = {}
         """What each machine's ``cluster.json`` says, if members have changed (node/cluster/roster.py)."""
-        self.processes: Mapping[str, NodeLife] = {}
+        self.processes: Mapping[str, NodeIncarnation] = {}
         """The latest process of each node that was started."""
         self.handlers: tuple[HandlerInfo, ...] = HANDLERS
         """The application, in the version that nodes load when they start."""
@@ -133,7 +133,7 @@ class World:
         """The tasks of chaos/simulation/users/burster.py. Each is a row of its own in the log."""
         self.restored_ms = 0
         """When the whole cluster was restored from a backup; 0 again after it has recovered."""
-        self.restorer: NodeLife | None = None
+        self.restorer: NodeIncarnation | None = None
         """The node that leads the recovery after a restore."""
         self.ran_in_lost_time: set[TaskId] = set()
         """Tasks that wait in the backup, but took effect after it was made."""
@@ -192,11 +192,11 @@ class World:
         """Runs handlers in runs in which some submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}
 
-        self.clocks: dict[str, Clock] = {}
+        self.clocks: dict[str, SimulatedClock] = {}
         """For each node: the clock of its machine."""
         for name in self.machines:
             rate = 1.0 + self.random.choice((0.0, 1e-4, -1e-4, 5e-3, -5e-3)) * self.random.random()
-            self.clocks[name] = Clock(self.scheduler, rate, EPOCH_MS)
+            self.clocks[name] = SimulatedClock(self.scheduler, rate, EPOCH_MS)
 
     def address(self, name: str) -> PeerAddress:
         at = self.machines.index(name)

@@ -62,14 +62,14 @@ class Notes:
 
 
 @dataclass(frozen=True)
-class Ended:
+class ChildEnd:
     notes: list[Any]
     error: str = ""
     """The traceback of the error that the work raised."""
     killed: bool = False
 
 
-def run_in_child(work: Callable[[Notes], None], timeout_s: float) -> Ended:
+def run_in_child(work: Callable[[Notes], None], timeout_s: float) -> ChildEnd:
     """Runs ``work`` in a forked child, and waits until the child and all processes that it started have ended.
     Raises HungChild."""
     notes = Notes()
@@ -94,7 +94,7 @@ def run_in_child(work: Callable[[Notes], None], timeout_s: float) -> Ended:
     error = errors[0] if errors else ""
     if not error and not killed and os.WEXITSTATUS(status) != 0:
         error = f"the process left with status {os.WEXITSTATUS(status)}"
-    return Ended(others, error, killed)
+    return ChildEnd(others, error, killed)
 
 
 def die() -> None:

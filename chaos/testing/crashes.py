@@ -23,7 +23,7 @@ class NodeDied(WorkerDied):
 
 
 @dataclass
-class Plan:
+class CrashPlan:
     line: int | None
     at: str
     death: type[WorkerDied]
@@ -33,7 +33,7 @@ class Plan:
 
 class Crashes:
     def __init__(self) -> None:
-        self._plans: dict[str, list[Plan]] = {}
+        self._plans: dict[str, list[CrashPlan]] = {}
 
     def plan(self, handler: Handler, at: str | int, *, node: bool, times: int) -> None:
         if times < 1:
@@ -42,7 +42,7 @@ class Crashes:
         line = None if at in ("start", "end") else _line(function, at)
         death = NodeDied if node else WorkerDied
         plans = self._plans.setdefault(handler.name, [])
-        plans.append(Plan(line, str(at), death, function.__code__.co_filename, times))
+        plans.append(CrashPlan(line, str(at), death, function.__code__.co_filename, times))
 
     def run(self, task: CurrentTask, calls: Calls, arguments: Any, loop: HandlerLoop) -> object:
         plans = self._plans.get(calls.info.name)

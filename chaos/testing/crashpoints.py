@@ -24,7 +24,7 @@ from types import ModuleType
 from typing import Any
 
 from oncekeeper.app import Submitter
-from oncekeeper.chaos.testing.children import Ended, HungChild, Notes, die, run_in_child, watch_engines
+from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
 from oncekeeper.chaos.testing.effects import Oracle, OracleError, oracle_of
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
 from oncekeeper.chaos.testing.report import ONCE, CrashReport, Finding, lie_about
@@ -278,7 +278,7 @@ class _Walked:
         task = CurrentTask(os.urandom(16), self._handler.name, self._runs * 2, 1, self._handler.queue)
         return values, task
 
-    def _process(self, work: Callable[[Callable[[object], None]], None], what: str) -> Ended:
+    def _process(self, work: Callable[[Callable[[object], None]], None], what: str) -> ChildEnd:
         def act(note: Callable[[object], None]) -> None:
             with submits_noted(lambda word, tasks: note([word, tasks]), self._notes):
                 work(note)
@@ -290,18 +290,18 @@ class _Walked:
                 self._notes.append((note[0], [(handler, key) for handler, key in note[1]]))
             else:
                 others.append(note)
-        return Ended(others, ended.error, ended.killed)
+        return ChildEnd(others, ended.error, ended.killed)
 
-    def _process_of(self, work: Callable[[Callable[[object], None]], None], what: str) -> Ended:
+    def _process_of(self, work: Callable[[Callable[[object], None]], None], what: str) -> ChildEnd:
         if self._in_process:
             told: list[object] = []
             try:
                 work(told.append)
             except Abort:
-                return Ended(told, killed=True)
+                return ChildEnd(told, killed=True)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - told as a child tells it
-                return Ended(told, f"{type(error).__name__}: {error}")
-            return Ended(told)
+                return ChildEnd(told, f"{type(error).__name__}: {error}")
+            return ChildEnd(told)
 
         def in_child(notes: Notes) -> None:
             work(notes.add)

@@ -27,7 +27,7 @@ class Oracle(Protocol):
         ...
 
 
-class Counted:
+class CountedEffect:
     def __init__(self, effects: Callable[..., int]) -> None:
         self._effects = effects
         self._takes_arguments = bool(inspect.signature(effects).parameters)
@@ -82,7 +82,7 @@ class Observed:
 def oracle_of(effects: Callable[..., int] | None, observe: Callable[[], Any] | None) -> Oracle:
     if (effects is None) == (observe is None):
         raise TypeError("give one of effects=... and observe=...: how the test itself sees the effect")
-    return Counted(effects) if effects is not None else Observed(observe)  # type: ignore[arg-type]
+    return CountedEffect(effects) if effects is not None else Observed(observe)  # type: ignore[arg-type]
 
 
 def _advice(fresh_arguments: bool) -> str:

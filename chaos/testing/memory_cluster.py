@@ -20,8 +20,8 @@ from oncekeeper.chaos.testing.crashes import Crashes
 from oncekeeper.chaos.testing.facts import Known, facts_of, id_of
 from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
-from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, Marks, Member
-from oncekeeper.chaos.testing.schedules import Scheduling, rule
+from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, Marks, MemoryNode
+from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import id_text
@@ -59,7 +59,7 @@ class InMemoryCluster:
         if nodes < 1:
             raise ValueError(f"nodes={nodes} must be at least 1")
         self.session_timeout_ms = SESSION_TIMEOUT_MS
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, MemoryNode] = {}
         self._world = MemoryWorld(partitions, self._members)
         self.client = InMemoryClient(self._world, self.run_until_settled)
         self._clients: dict[App, Client | None] = {}  # the clients that the applications had before
@@ -69,7 +69,7 @@ class InMemoryCluster:
         self._loop = HandlerLoop()
         self._has_hooks = hooks
         self._setup = ExitStack()
-        self._schedules = Scheduling(self._world)
+        self._schedules = MemoryScheduleFirer(self._world)
         self._running = False
         for number in range(1, nodes + 1):
             self.start(f"n{number}")
@@ -258,7 +258,7 @@ class InMemoryCluster:
             raise ValueError(f"{node} is alive: kill it first")
         marks: Marks = former.marks if former is not None else {}
         incarnation = former.incarnation + 1 if former is not None else 1
-        member = Member(self._world, self._crashes, self._loop, node, incarnation, marks)
+        member = MemoryNode(self._world, self._crashes, self._loop, node, incarnation, marks)
         self._members[node] = member
         member.join()
 
@@ -339,7 +339,7 @@ class InMemoryCluster:
         """Decides about a suspect, as a person does with ``oncekeeper suspect rule``."""
         rule(self._world, id_of(task), Verdict.EXECUTED if executed else Verdict.NOT_EXECUTED, reason)
 
-    def _live(self) -> list[Member]:
+    def _live(self) -> list[MemoryNode]:
         return [member for member in self._members.values() if member.alive]
 
     def __repr__(self) -> str:

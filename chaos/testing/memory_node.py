@@ -45,8 +45,8 @@ _FAILURES = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError, TimeI
 Marks = dict[tuple[int, TaskId], Fact]
 
 
-class Member:
-    """A node from its start to its death. A node that is started again is a new Member with the old ``marks``."""
+class MemoryNode:
+    """A node from its start to its death. A node that is started again is a new object with the old ``marks``."""
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
-from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduling
+from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ def at_once(work: Coroutine[Any, Any, object]) -> None:
         pass
 
 
-class Scheduling:
+class MemoryScheduleFirer:
     """Fires schedules as the leader does, while at least one node lives. Times that pass while all nodes are dead
     are missed."""
 
@@ -155,7 +155,7 @@ def reschedule(world: MemoryWorld, task_id: TaskId, due_ms: int) -> bool:
 
     world.requeue()  # the leader does so at once after a retry
     node = _Node(world)
-    steps = Rescheduling(
+    steps = Rescheduler(
         world.ledger,
         propose=node.propose,
         barrier=node.barrier,

@@ -10,7 +10,7 @@ A backup is what a power cut would leave, though its parts were copied one after
 If the log is in a database or on a broker, only step 2 is left. The log has its own backups, and may be older or
 newer than the ledger in ours.
 
-A restored cluster begins a new life, as node/recovery/restored.py explains. It has only the nodes of the machine on
+A restored cluster begins a new life, as node/recovery/recovery.py explains. It has only the nodes of the machine on
 which the backup was made. If there were others, they join anew.
 """
 
@@ -40,7 +40,7 @@ from oncekeeper.node.cluster.recovery import check_host, go_on_alone, refuse_if_
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.recovery import JournalError
-from oncekeeper.raft.storage.snapshot_file import SnapshotError
+from oncekeeper.raft.storage.snapshot_store import SnapshotError
 from oncekeeper.text.text_files import read_json
 
 FORMAT: Final = 1

@@ -1,4 +1,4 @@
-"""Prepares the files from which a cluster recovers. The nodes do the rest (node/recovery/restored.py).
+"""Prepares the files from which a cluster recovers. The nodes do the rest (node/recovery/recovery.py).
 
 The cluster goes on with the nodes of one machine. The others are removed from its list of members, so they cannot
 take part in an election if they come back, and the log tells them that they were replaced.
@@ -32,7 +32,7 @@ from oncekeeper.node.cluster.roster import members_of
 from oncekeeper.raft.consensus.reduced import keep_only, last_entry
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.recovery import JournalError
-from oncekeeper.raft.storage.snapshot_file import SnapshotError
+from oncekeeper.raft.storage.snapshot_store import SnapshotError
 from oncekeeper.raft.storage.store import StoreLost
 
 ANSWER_S: Final = 4.0

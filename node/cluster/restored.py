@@ -1,6 +1,6 @@
 """The note in a cluster's directory that says: the whole cluster was put back from a copy.
 
-It is written when this is known, and removed when the cluster has recovered (node/recovery/restored.py).
+It is written when this is known, and removed when the cluster has recovered (node/recovery/recovery.py).
 """
 
 from __future__ import annotations

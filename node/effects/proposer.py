@@ -5,7 +5,7 @@ has a token (proposer, sequence). If the ledger sees a token again, it does not 
 repeats its first answers. So ``propose`` can ask until it knows, or until its caller's time is up.
 
 The ledger remembers the answers to the last 256 sequences of a proposer, and refuses older ones
-(raft/ledger/idempotency.py). So a proposal starts only when its sequence is near enough to that of the oldest
+(raft/ledger/tokens.py). So a proposal starts only when its sequence is near enough to that of the oldest
 proposal that still waits for its answer. The others wait in line.
 """
 
@@ -21,8 +21,8 @@ from oncekeeper.node.pools.events import Histogram
 from oncekeeper.node.telemetry.stall import WAY_OUT
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Command, Effects, Proposal
-from oncekeeper.raft.ledger.idempotency import is_forgotten
 from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.tokens import is_forgotten
 from oncekeeper.raft.messages import PAYLOAD
 from oncekeeper.raft.proposals import Applied, ProposalRefused, Unknown
 from oncekeeper.raft.replica import Replica

@@ -35,6 +35,7 @@ from oncekeeper.log.postgresql.urls import (
     missing_right,
     split_schema,
 )
+from oncekeeper.node.history.history_file import RUN_MAX, SEALED_COLUMNS
 from oncekeeper.node.history.model import (
     Attempt,
     Ending,
@@ -49,7 +50,6 @@ from oncekeeper.node.history.model import (
     page_of,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, PREFIX, SealedTexts, heads
-from oncekeeper.node.history.sqlite import RUN_MAX, SEALED_COLUMNS
 from oncekeeper.worker.causes import Cause
 
 T = TypeVar("T")
@@ -122,7 +122,7 @@ EVENT = {
 }  # fmt: skip
 
 
-class Connection(psycopg.Connection[tuple[Any, ...]]):
+class HistoryConnection(psycopg.Connection[tuple[Any, ...]]):
     """It leaves nothing in the session, because a pooler may give that to the user's application next."""
 
     schema: str
@@ -142,7 +142,7 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
             raise
 
 
-def open_history(url: str, cluster_id: str, limit_ms: int = WRITE_MS) -> Connection:
+def open_history(url: str, cluster_id: str, limit_ms: int = WRITE_MS) -> HistoryConnection:
     """Connects, and makes the schema if there is none. Raises HistoryAway. ``limit_ms`` is for each statement."""
     try:
         address, schema = split_schema(url)
@@ -151,7 +151,7 @@ def open_history(url: str, cluster_id: str, limit_ms: int = WRITE_MS) -> Connect
     try:
         parameters: dict[str, Any] = {**DEFAULTS, "connect_timeout": CONNECT_S, **conninfo_to_dict(address)}
         parameters["client_encoding"] = "UTF8"
-        db = Connection.connect(**parameters, autocommit=True, prepare_threshold=None)
+        db = HistoryConnection.connect(**parameters, autocommit=True, prepare_threshold=None)
         db.schema, db.limit_ms = schema, limit_ms
         # With the user's own default, SERIALIZABLE, we could make transactions of the application fail.
         db.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
@@ -169,7 +169,7 @@ def away(error: psycopg.Error) -> HistoryAway:
     return HistoryAway(f"history in PostgreSQL: {' '.join(str(error).split()) or type(error).__name__}")
 
 
-def _prepare(db: Connection, cluster_id: str) -> None:
+def _prepare(db: HistoryConnection, cluster_id: str) -> None:
     encoding, schema = db.info.parameter_status("server_encoding"), db.schema
     if encoding != "UTF8":
         raise HistoryAway(
@@ -196,7 +196,7 @@ def _prepare(db: Connection, cluster_id: str) -> None:
         )
 
 
-def _create(db: Connection, cluster_id: str) -> None:
+def _create(db: HistoryConnection, cluster_id: str) -> None:
     lock(db)
     if has_table(db, db.schema, "about"):
         return  # another node was first
@@ -209,7 +209,7 @@ def _create(db: Connection, cluster_id: str) -> None:
     db.execute(f"INSERT INTO {schema}.about (format, cluster) VALUES (%s, %s)".encode(), (FORMAT, cluster_id))
 
 
-def lock(db: Connection) -> None:
+def lock(db: HistoryConnection) -> None:
     """Lets only one node at a time change tables, until the transaction ends."""
     db.execute("SELECT pg_advisory_xact_lock(hashtext('oncekeeper history'), hashtext(%s))", (db.schema,))
 
@@ -222,7 +222,7 @@ def storable(text: str) -> str:
 # --- reading ------------------------------------------------------------------------------------------------
 
 
-def encrypted_heads(db: Connection) -> Iterator[bytes]:
+def encrypted_heads(db: HistoryConnection) -> Iterator[bytes]:
     """Yields the beginnings of all encrypted texts, which name their keys. Reads all tables."""
     for table, column in SEALED_COLUMNS:
         query = f"SELECT DISTINCT left({column}, {HEAD_CHARS}) FROM {table} WHERE {column} LIKE '{PREFIX}%'"
@@ -240,7 +240,7 @@ class HistoryDatabase:
         self._url = url
         self._cluster_id = cluster_id
         self._lock = threading.Lock()
-        self._idle: Connection | None = None
+        self._idle: HistoryConnection | None = None
         self._away: tuple[float, str] = (0.0, "")
         self._readers = asyncio.Semaphore(_READERS_MAX)
 
@@ -381,7 +381,7 @@ class HistoryDatabase:
         except HistoryAway as error:
             raise self._is_away(str(error)) from error
 
-    def _fetch(self, db: Connection, query: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
+    def _fetch(self, db: HistoryConnection, query: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
         try:
             with db.ours():
                 found = db.execute(query.encode(), values, binary=True).fetchall()

@@ -13,10 +13,10 @@ from psycopg import errors
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.message.times import wall_ms
+from oncekeeper.node.history.history_file import short_runs
 from oncekeeper.node.history.model import Attempt, Ending, RecordedEvent
-from oncekeeper.node.history.postgres import ATTEMPT, EVENT, TIME, Connection, lock, storable
+from oncekeeper.node.history.postgres import ATTEMPT, EVENT, TIME, HistoryConnection, lock, storable
 from oncekeeper.node.history.sealed_texts import SealedTexts
-from oncekeeper.node.history.sqlite import short_runs
 
 KEYS_MAX = 1000  # of one row
 DAY_MS = 86_400_000
@@ -25,7 +25,7 @@ _MONDAY_MS = 4 * DAY_MS  # 1970-01-05
 _ERA_MS = 946_684_800_000  # PostgreSQL counts microseconds from the year 2000
 
 
-def copied(db: Connection, life: int) -> int | None:
+def copied(db: HistoryConnection, life: int) -> int | None:
     """Returns up to which row this life of a file was copied."""
     with db.ours():
         found = db.execute("SELECT copied FROM lives WHERE life = %s", (life,)).fetchone()
@@ -33,7 +33,7 @@ def copied(db: Connection, life: int) -> int | None:
 
 
 def copy(
-    db: Connection,
+    db: HistoryConnection,
     attempts: Sequence[Attempt],
     events: Sequence[RecordedEvent],
     *,
@@ -137,7 +137,7 @@ def week_of(at_ms: int) -> int:
     return (stored_ms(at_ms) - _MONDAY_MS) // _WEEK_MS
 
 
-def make_partitions(db: Connection, weeks: Iterable[int]) -> None:
+def make_partitions(db: HistoryConnection, weeks: Iterable[int]) -> None:
     """Makes the partitions that are missing."""
     with db.ours():
         known = _lock_partitions(db)
@@ -155,7 +155,7 @@ def make_partitions(db: Connection, weeks: Iterable[int]) -> None:
                 )
 
 
-def _lock_partitions(db: Connection) -> set[str]:
+def _lock_partitions(db: HistoryConnection) -> set[str]:
     """Returns the names of all partitions, which only we can change until the transaction ends."""
     lock(db)
     tables = "'attempts'::regclass, 'events'::regclass"
@@ -166,7 +166,7 @@ def _lock_partitions(db: Connection) -> set[str]:
     return {name for (name,) in found}
 
 
-def drop_partitions(db: Connection, before_ms: int) -> list[str]:
+def drop_partitions(db: HistoryConnection, before_ms: int) -> list[str]:
     """Deletes the weeks that ended before this time. Returns the names of their tables."""
     last = f"{_monday(week_of(before_ms)):%Y%m%d}"
     with db.ours():
@@ -178,7 +178,7 @@ def drop_partitions(db: Connection, before_ms: int) -> list[str]:
     return old
 
 
-def analyze(db: Connection) -> None:
+def analyze(db: HistoryConnection) -> None:
     """Lets one node a day do what autovacuum does only for partitions. Otherwise the planner would know nothing of
     the tables as a whole."""
     with db.ours():

@@ -3,8 +3,8 @@ its interpreter lock waits for that.
 
 PostgreSQL itself says up to which row the file was copied. After any failure the shipper asks for that mark again,
 and goes on from there. Meanwhile the rows wait in the file. The node keeps this process alive, and reads from its
-output how far it is (node/history/shipping.py). When its input ends, the node is gone: the process copies the last
-rows, and ends, too.
+output how far it is (node/history/shipper_keeper.py). When its input ends, the node is gone: the process copies the
+last rows, and ends, too.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from oncekeeper.encryption.keyring import NO_KEYS
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history import postgres, postgres_copy
+from oncekeeper.node.history.history_file import ROW_MAX, HistoryFile, HistoryUnusable
 from oncekeeper.node.history.model import HistoryAway
-from oncekeeper.node.history.sqlite import ROW_MAX, HistoryFile, HistoryUnusable
 
 LOOK_S = 0.5
 RETRY_S = 2.0
@@ -50,7 +50,7 @@ class ShipperConfig(msgspec.Struct, frozen=True):
     keys: Source | None = None  # of the cluster's key ring; the process reads them itself
 
 
-class State(msgspec.Struct, frozen=True):
+class ShipperState(msgspec.Struct, frozen=True):
     """A line of the output."""
 
     copied: int = 0  # all rows of the file up to this number are in PostgreSQL
@@ -80,7 +80,7 @@ class Shipper:
         self._file.close()
         self._db.close()
 
-    def copy(self) -> Iterator[State]:
+    def copy(self) -> Iterator[ShipperState]:
         """Copies all rows that wait. Yields how far it is before each step, and at the end.
 
         Raises also psycopg.Error.
@@ -99,7 +99,7 @@ class Shipper:
                 if last == done:
                     break
                 times = [each.ended_ms for each in attempts] + [each.at_ms for each in events]
-                yield State(done, waits_since_ms=max(1, min(times)))
+                yield ShipperState(done, waits_since_ms=max(1, min(times)))
                 self._make_partitions(times)
                 node = self._config.node
                 postgres_copy.copy(
@@ -107,7 +107,7 @@ class Shipper:
                 )
                 done = self._marks[life] = last
             self._marks[life] = done if until == ROW_MAX else until  # an earlier life gets no more rows
-        yield State(done)
+        yield ShipperState(done)
 
     def _make_partitions(self, times: list[int]) -> None:
         missing = {postgres_copy.week_of(at_ms) for at_ms in times} - self._weeks
@@ -129,7 +129,7 @@ class Shipper:
             self._tend_s = time.monotonic() + TEND_AGAIN_S
 
 
-def run(config: ShipperConfig, tell: Callable[[State], None], gone: threading.Event) -> None:
+def run(config: ShipperConfig, tell: Callable[[ShipperState], None], gone: threading.Event) -> None:
     """Copies until the node is ``gone``, and once more then."""
     is_last = False
     while not is_last:
@@ -145,7 +145,7 @@ def run(config: ShipperConfig, tell: Callable[[State], None], gone: threading.Ev
             trouble = str(postgres.away(error))
         except (HistoryAway, HistoryUnusable, LogUnusable, sqlite3.Error, OSError) as error:
             trouble = str(error)
-        tell(State(trouble=trouble))
+        tell(ShipperState(trouble=trouble))
         is_last = gone.wait(RETRY_S)
 
 
@@ -162,7 +162,7 @@ def main() -> None:
         time.sleep(LAST_ROWS_S)
         os._exit(0)
 
-    def tell(state: State) -> None:
+    def tell(state: ShipperState) -> None:
         nonlocal told
         line = msgspec.json.encode(state) + b"\n"
         if line != told:

@@ -27,6 +27,7 @@ import msgspec
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.message.times import wall_ms
+from oncekeeper.node.history.history_file import ROW_MAX, HistoryFile, HistoryUnusable, begin_anew, is_damage
 from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
@@ -38,7 +39,6 @@ from oncekeeper.node.history.model import (
     TaskOutput,
     page_of,
 )
-from oncekeeper.node.history.sqlite import ROW_MAX, HistoryFile, HistoryUnusable, begin_anew, is_damage
 
 FLUSH_MS = 100
 RETRY_MS = 1000
@@ -49,7 +49,7 @@ _READERS_IDLE_MAX = 4
 _log = logging.getLogger("oncekeeper.records")
 
 
-class RecordsLimits(msgspec.Struct, frozen=True):
+class HistoryLimits(msgspec.Struct, frozen=True):
     keep_ms: int = 7 * 24 * 3600 * 1000
     bytes_max: int = 1 << 30
     rows_max: int = 20_000  # unwritten rows above which there is no room
@@ -63,7 +63,7 @@ class HistoryStore:
     def __init__(
         self,
         path: Path,
-        limits: RecordsLimits | None = None,
+        limits: HistoryLimits | None = None,
         *,
         clock_ms: Callable[[], int] = wall_ms,
         on_change: Callable[[], None] | None = None,
@@ -75,7 +75,7 @@ class HistoryStore:
         """
         self._path = path
         self._ring = ring
-        self._limits = limits or RecordsLimits()
+        self._limits = limits or HistoryLimits()
         self._clock_ms = clock_ms
         self._on_change = on_change
         self._file, self._row = self._open()
@@ -92,7 +92,7 @@ class HistoryStore:
         self._pruned_ms = 0
         self._results_bytes = 0  # of the unwritten attempts
         self.copied: int | None = None
-        """If the history also goes to PostgreSQL: up to which row it is there (node/history/shipping.py)."""
+        """If the history also goes to PostgreSQL: up to which row it is there (node/history/shipper_keeper.py)."""
         self.uncopied_since_ms = 0
         """Since when rows wait to be copied; 0: none do."""
         self.dropped = 0

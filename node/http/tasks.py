@@ -19,7 +19,7 @@ from oncekeeper.node.history.model import Attempt, Ending, EventKind, OutputLine
 from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query, read_id, when
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.before import Branch, tree_of
-from oncekeeper.node.operations.lookup import History, gather, local_history, state_of
+from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.text.cutting import cut_bytes
 
@@ -104,7 +104,7 @@ class WhyQuery(Query):
     value_bytes: Annotated[int, Meta(ge=0, description="a longer body or result is null; 0: no limit")] = 0
 
 
-async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer | History:
+async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer | TaskHistory:
     """One task
 
     Message, state, places in the log, attempts, decisions.

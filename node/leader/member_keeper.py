@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.members import Change, HandOver, encode_change, next_step
+from oncekeeper.raft.members import HandOver, MembersChange, encode_change, next_step
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.replica import Replica
 
@@ -53,4 +53,6 @@ class MemberKeeper:
             await asyncio.sleep(HAND_OVER_S)
         elif step is not None:
             # If it is refused or lost, the next look finds the same wish.
-            await self._replica.propose(encode_change(Change(index, step)), timeout_ms=ASK_MS, kind=MEMBERS)
+            await self._replica.propose(
+                encode_change(MembersChange(index, step)), timeout_ms=ASK_MS, kind=MEMBERS
+            )

@@ -22,9 +22,9 @@ from oncekeeper.raft.members import (
     OBSERVERS_MAX,
     STAY,
     VOTERS_MAX,
-    Change,
     Member,
     Members,
+    MembersChange,
 )
 
 SINCE: Final = 3
@@ -202,7 +202,7 @@ async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Member
                 new = change(members)
                 if new == members:
                     return members
-                error = await _propose(node, Change(index, new))
+                error = await _propose(node, MembersChange(index, new))
                 if node.members[1] == new:
                     return new
             else:
@@ -212,7 +212,7 @@ async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Member
     raise error
 
 
-async def _propose(node: NodeApi, change: Change) -> ApiError:
+async def _propose(node: NodeApi, change: MembersChange) -> ApiError:
     """Proposes a list. Returns the error that is true if the list is not in force then."""
     try:
         await node.change_members(change, PROPOSE_MS)

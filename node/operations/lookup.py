@@ -47,7 +47,7 @@ BROUGHT_BACK = "brought back by hand"
 only the ledger knows that."""
 
 
-class History(msgspec.Struct, frozen=True):
+class TaskHistory(msgspec.Struct, frozen=True):
     """What one node has recorded of one task. Nodes send it to each other as JSON."""
 
     attempts: tuple[Attempt, ...] = ()
@@ -125,26 +125,26 @@ def state_in_log(log: TaskLog, task_id: TaskId) -> str:
 # --- all that is known --------------------------------------------------------------------------------------
 
 
-async def local_history(node: NodeApi, task_id: TaskId) -> History:
+async def local_history(node: NodeApi, task_id: TaskId) -> TaskHistory:
     """What this node has recorded of a task, and what it does with the task now."""
 
     def recorded() -> tuple[tuple[Attempt, ...], tuple[RecordedEvent, ...]]:
         return tuple(node.records.attempts(task_id)), tuple(node.records.events(task_id))
 
     attempts, events = await asyncio.to_thread(recorded)  # it reads from the disk
-    return History(attempts, events, node.where(task_id), node.progress(task_id))
+    return TaskHistory(attempts, events, node.where(task_id), node.progress(task_id))
 
 
-async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[History, dict[str, str]]:
+async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, str]]:
     """What PostgreSQL has of a task, also after the nodes' files have forgotten it; or why it does not answer."""
     database = node.history
     if database is None:
-        return History(), {}
+        return TaskHistory(), {}
     try:
         attempts = await database.ask(database.attempts, task_id)
-        return History(tuple(attempts), tuple(await database.ask(database.events, task_id))), {}
+        return TaskHistory(tuple(attempts), tuple(await database.ask(database.events, task_id))), {}
     except HistoryAway as error:
-        return History(), {DATABASE: str(error)}
+        return TaskHistory(), {DATABASE: str(error)}
 
 
 def _was_suspected(events: Iterable[RecordedEvent]) -> bool:
@@ -160,7 +160,7 @@ def _recovery(log: TaskLog) -> tuple[int, int]:
 async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id."""
 
-    async def ours() -> tuple[bool, History]:
+    async def ours() -> tuple[bool, TaskHistory]:
         # In this order, because this node records the ledger's decisions when it applies them.
         return await fresh(node), await local_history(node, task_id)
 
@@ -272,9 +272,9 @@ async def _first_of_chain(node: NodeApi, task_id: TaskId) -> TaskId:
     return task_id
 
 
-async def _ask_histories(node: NodeApi, task_id: TaskId) -> tuple[list[History], dict[str, str]]:
+async def _ask_histories(node: NodeApi, task_id: TaskId) -> tuple[list[TaskHistory], dict[str, str]]:
     """The histories of all other nodes, and for each node that gave none the reason."""
-    answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}?local=1", History)
+    answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}?local=1", TaskHistory)
     return list(answers.values()), silent
 
 
@@ -302,7 +302,7 @@ def _message_of(aside: list[ParkedTask]) -> TaskBatch | None:
     return None
 
 
-def _united(histories: Sequence[History]) -> tuple[tuple[Attempt, ...], tuple[RecordedEvent, ...]]:
+def _united(histories: Sequence[TaskHistory]) -> tuple[tuple[Attempt, ...], tuple[RecordedEvent, ...]]:
     """Merges the histories of several nodes. Every node records the ledger's decisions; each is kept only once."""
     attempts = {(a.fence, a.attempt, a.node, a.ended_ms): a for h in histories for a in h.attempts}
     events: dict[tuple[int, int], RecordedEvent] = {}

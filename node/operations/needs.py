@@ -40,7 +40,7 @@ class Status(msgspec.Struct, frozen=True):
     stuck: tuple[Stall, ...] = ()
 
 
-class Suspect(msgspec.Struct, frozen=True):
+class SuspectSummary(msgspec.Struct, frozen=True):
     id: str
     since_ms_ago: int
     held: bool
@@ -48,7 +48,7 @@ class Suspect(msgspec.Struct, frozen=True):
 
 
 class SuspectList(msgspec.Struct, frozen=True):
-    suspects: tuple[Suspect, ...] = ()
+    suspects: tuple[SuspectSummary, ...] = ()
 
 
 class KnownCause(msgspec.Struct, frozen=True):
@@ -133,7 +133,7 @@ _TELLS_OF = {"elsewhere": re.compile(r"tasks of .* wait: "), "log": re.compile("
 
 
 def needs(
-    status: Status, suspects: Sequence[Suspect], causes: Sequence[KnownCause], queues: Sequence[Queue]
+    status: Status, suspects: Sequence[SuspectSummary], causes: Sequence[KnownCause], queues: Sequence[Queue]
 ) -> Iterator[Need]:
     """Yields what needs a person, the most harmful first."""
     if not status.fresh:

@@ -131,7 +131,7 @@ async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
             return False
         return answer.status == 200 and bool(answer.body.get("clear"))
 
-    steps = Rescheduling(
+    steps = Rescheduler(
         node.ledger,
         propose=node.propose,
         barrier=node.barrier,
@@ -190,7 +190,7 @@ class WithLog(Protocol):
 
 
 @define(eq=False, slots=False)
-class Rescheduling:
+class Rescheduler:
     """``propose`` and ``barrier`` take a timeout in milliseconds and raise what NodeApi's methods raise.
 
     ``tell(node, partitions)`` tells a node, also this one, that delayed tasks of these partitions were moved.

@@ -10,7 +10,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.worker.messages import RecentMean
-from oncekeeper.worker.output import Line
+from oncekeeper.worker.output import PrintedLine
 from oncekeeper.worker.work_journal import COROUTINE_CELLS, THREAD_CELLS
 
 _log = logging.getLogger("oncekeeper.node")
@@ -75,7 +75,7 @@ class WorkerFailed(msgspec.Struct, frozen=True):
 class Printed(msgspec.Struct, frozen=True):
     pid: int
     kind: str
-    line: Line
+    line: PrintedLine
 
 
 class RoomChanged(msgspec.Struct, frozen=True):

@@ -41,7 +41,7 @@ from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.slot import UNTOLD, Handed, Slot
 from oncekeeper.node.pools.supervisor import ISOLATED, WorkerSupervisor
-from oncekeeper.node.pools.waiting_work import Lane
+from oncekeeper.node.pools.waiting_work import WaitingWork
 from oncekeeper.worker.frames import (
     WORK_BYTES_MAX,
     WORK_COUNT_MAX,
@@ -106,13 +106,13 @@ class WorkerPools:
         )  # fmt: skip
         # Validation has no effect, so a node without a lease may do it.
         self._lanes = {
-            COMPUTING: Lane(COMPUTING, True),  # before "io", because its work may move there
-            "cpu": Lane("cpu", True),
-            "io": Lane("io", True),
-            "async": Lane("io", True),
-            ISOLATED: Lane(ISOLATED, True),
-            APART: Lane(APART, True),
-            "validate": Lane("io", False),
+            COMPUTING: WaitingWork(COMPUTING, True),  # before "io", because its work may move there
+            "cpu": WaitingWork("cpu", True),
+            "io": WaitingWork("io", True),
+            "async": WaitingWork("io", True),
+            ISOLATED: WaitingWork(ISOLATED, True),
+            APART: WaitingWork(APART, True),
+            "validate": WaitingWork("io", False),
         }
         self.pulled = PulledTasks(self._hand_to_programs, self._take_pulled, self._has_lease, on_event)
         self._of_programs: list[Report] = []  # not told yet
@@ -253,7 +253,7 @@ class WorkerPools:
 
     # --- dispatch ----------------------------------------------------------------------------------------------
 
-    def _lane(self, work: Work, info: HandlerInfo) -> Lane:
+    def _lane(self, work: Work, info: HandlerInfo) -> WaitingWork:
         if work.mode is Mode.VALIDATE:
             return self._lanes["validate"]
         if work.runs_apart and not (work.mode is Mode.RUN and info.memory_bytes):
@@ -303,7 +303,7 @@ class WorkerPools:
                 lane.pop(self._run_us(work.handler))
                 self._supervisor.watch()
 
-    def _choose(self, lane: Lane, work: Work, info: HandlerInfo) -> Slot | None:
+    def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
         ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready]
         if not ready:

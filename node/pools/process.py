@@ -25,13 +25,13 @@ from oncekeeper.worker.frames import (
     BrokenFrame,
     Down,
     Frames,
-    Hello,
     Spec,
     Told,
     Up,
+    WorkerHello,
     encode,
 )
-from oncekeeper.worker.output import Line, read_line
+from oncekeeper.worker.output import PrintedLine, read_line
 from oncekeeper.worker.start import START
 
 LINE_BYTES_MAX = 16 * 1024
@@ -44,7 +44,7 @@ class Lines:
     """Splits a worker's output into lines. If there are too many in a second,
     the rest is counted and not logged."""
 
-    def __init__(self, on_line: Callable[[Line], None]) -> None:
+    def __init__(self, on_line: Callable[[PrintedLine], None]) -> None:
         self._on_line = on_line
         self._rest = b""
         self._second = 0
@@ -78,7 +78,7 @@ class Lines:
 
     def _say_dropped(self) -> None:
         if self._dropped:
-            self._on_line(Line(f"({self._dropped} lines were dropped)"))
+            self._on_line(PrintedLine(f"({self._dropped} lines were dropped)"))
             self._dropped = 0
 
 
@@ -114,9 +114,9 @@ class WorkerProcess(asyncio.Protocol):
 
     def __init__(
         self,
-        on_hello: Callable[[Hello], None],
+        on_hello: Callable[[WorkerHello], None],
         on_reports: Callable[[Told], None],
-        on_line: Callable[[Line], None],
+        on_line: Callable[[PrintedLine], None],
         on_end: Callable[[int], None],
     ) -> None:
         self.pid = 0  # the worker's pid; until it says hello, that of its reaper (worker/reaper.py)
@@ -214,7 +214,7 @@ class WorkerProcess(asyncio.Protocol):
         try:
             for payload in self._frames.feed(data):
                 message = self._decode(payload)
-                if isinstance(message, Hello):
+                if isinstance(message, WorkerHello):
                     self.pid = message.pid
                     self._on_hello(message)
                 else:

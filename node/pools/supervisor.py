@@ -35,7 +35,7 @@ from oncekeeper.node.pools.memory_bound import LOOK_S, MemoryBound, Size
 from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED
 from oncekeeper.node.pools.slot import Handed, Slot, describe_end
-from oncekeeper.worker.frames import Cancel, Hello, Spec, Stop, Told
+from oncekeeper.worker.frames import CancelTask, Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
 from oncekeeper.worker.work_journal import Journal, read_boot_id
 
@@ -332,7 +332,7 @@ class WorkerSupervisor:
         why = f"importing the application and worker_start took more than worker_start_ms_max={limit_ms}"
         slot.timer = self._loop.call_later(limit_ms / 1000, process.kill, why)
 
-    def _take_hello(self, slot: Slot, process: WorkerProcess, hello: Hello) -> None:
+    def _take_hello(self, slot: Slot, process: WorkerProcess, hello: WorkerHello) -> None:
         if hello.error:
             process.killed_why = hello.error
             return  # the process ends by itself, and _take_end() handles that as a failed start
@@ -492,7 +492,7 @@ class WorkerSupervisor:
         """Returns after how many seconds the next running task exceeds its time-to-run."""
         found = slot.look(now_ns)
         for cell, started_ns in found.to_cancel:
-            process.send(Cancel(cell, started_ns))
+            process.send(CancelTask(cell, started_ns))
         # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
         # runs under sudo, or hangs in the kernel).
         slot.ailing = slot.ailing or process.killed_why

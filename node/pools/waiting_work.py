@@ -15,21 +15,21 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.worker.messages import HandlerInfo, Work
 
 
-class Line(msgspec.Struct, eq=False):
+class WorkLine(msgspec.Struct, eq=False):
     """The work of one handler in one queue."""
 
     start: float
     works: deque[tuple[Work, HandlerInfo]] = msgspec.field(default_factory=deque)
 
 
-class Lane:
+class WaitingWork:
     """All work that waits for one kind of worker. The lines take turns."""
 
     def __init__(self, kind: str, needs_lease: bool) -> None:
         self.kind = kind
         self.needs_lease = needs_lease
         self.tasks = 0
-        self._lines: dict[tuple[str, str], Line] = {}
+        self._lines: dict[tuple[str, str], WorkLine] = {}
         self._served = 0.0  # the start of the line that was served last
 
     def __bool__(self) -> bool:
@@ -38,7 +38,7 @@ class Lane:
     def put(self, work: Work, info: HandlerInfo) -> None:
         line = self._lines.get((work.queue, work.handler))
         if line is None:
-            line = self._lines[work.queue, work.handler] = Line(self._served)
+            line = self._lines[work.queue, work.handler] = WorkLine(self._served)
         elif not line.works:
             line.start = max(line.start, self._served)
         line.works.append((work, info))
@@ -48,7 +48,7 @@ class Lane:
         """Returns the handlers whose work waits here."""
         return {handler for (_, handler), line in self._lines.items() if line.works}
 
-    def _next(self) -> Line:
+    def _next(self) -> WorkLine:
         return min((line for line in self._lines.values() if line.works), key=lambda line: line.start)
 
     def first(self) -> tuple[Work, HandlerInfo]:

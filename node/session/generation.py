@@ -3,7 +3,7 @@
 A ledger that is empty, or an older copy, would give out ids again and run tasks again. So would the nodes of a
 cluster in whose place another one was recovered. Therefore the nodes write into the log how far their ledger has
 come (oncekeeper/log/generation.py), and no node works with a ledger that is behind that record. A recovery begins a
-new *generation*: it makes the ledger's ids leap (node/recovery/restored.py), so all former ledgers are behind for
+new *generation*: it makes the ledger's ids leap (node/recovery/recovery.py), so all former ledgers are behind for
 ever.
 
 - **Admission.** Until a node has compared, it gives out no ids, opens no session and does not move the ledger's

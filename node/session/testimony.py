@@ -34,7 +34,7 @@ IDS_MAX = 100_000  # of one Testify command
 
 
 @define(eq=False, slots=False)
-class Testifying:
+class Testifier:
     """Reads the journals of former lives each time that the node has joined,
     and tells the ledger what they prove.
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
-from oncekeeper.worker.output import Line
+from oncekeeper.worker.output import PrintedLine
 
 FIRST_BYTES, LAST_BYTES = 16 * 1024, 16 * 1024  # of one attempt
 BYTES_MAX = 8 << 20
@@ -58,7 +58,7 @@ class TaskOutputs:
         self._lines: OrderedDict[tuple[str, int], _Lines] = OrderedDict()
         self._bytes = 0
 
-    def add(self, line: Line, at_ms: int) -> None:
+    def add(self, line: PrintedLine, at_ms: int) -> None:
         """Notes a line of a task."""
         name = line.task, line.fence
         lines = self._lines.get(name)

@@ -45,7 +45,7 @@ def failure_middleware(function: FailureHook) -> Middleware:
     return around
 
 
-class Around:
+class Hooks:
     """A context manager in which a task runs, with the application's middleware around it.
 
     The middleware cannot change how the task ended. If an error after its ``yield`` counted, a task whose effect

@@ -66,7 +66,7 @@ class _Writer(NamedTuple):
     head: bytes
 
 
-class SealingRing:
+class AesGcmRing:
     """A KeyRing (oncekeeper/encryption/keyring.py) that follows its source. Raises LogUnusable if it cannot be
     read at first. Later the former keys stay, and the log says why."""
 
@@ -177,8 +177,8 @@ class SealingRing:
 
 
 @lru_cache(maxsize=16)
-def shared_ring(source: Source) -> SealingRing:
-    return SealingRing(source)
+def shared_ring(source: Source) -> AesGcmRing:
+    return AesGcmRing(source)
 
 
 def _new_writer(key_id: str, key: bytes) -> _Writer:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 import msgspec
 
 from oncekeeper.context import CurrentTask, current_task
-from oncekeeper.conversion.arguments import encode_json
 from oncekeeper.conversion.parameters import signature_of
+from oncekeeper.conversion.signature import encode_json
 from oncekeeper.errors import InvalidHandler, OncekeeperError
 from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
 

@@ -19,7 +19,7 @@ from pysyncobj.node import Node
 from oncekeeper.raft.consensus.pysyncobj import FOLLOWER, EntryLog, LibraryCore
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.messages import AppendReply, Message
-from oncekeeper.raft.storage.snapshot_file import Snapshot as StoredSnapshot
+from oncekeeper.raft.storage.snapshot_store import Snapshot as StoredSnapshot
 
 
 class EngineCorrupt(Exception):

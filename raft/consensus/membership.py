@@ -36,7 +36,7 @@ from typing import Final
 from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import EngineBase, PeerNode, Ports
-from oncekeeper.raft.members import GET_VOTE, Change, Members, decode_change, encode_change, why_not
+from oncekeeper.raft.members import GET_VOTE, Members, MembersChange, decode_change, encode_change, why_not
 from oncekeeper.raft.messages import NO_OP, TOKEN_END, Malformed, token
 
 log = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ class Memberships(EngineBase):
                 self._lists.pop()
             self._count_voters()
 
-    def _restore_list(self, kept: Change | None, index: int) -> None:
+    def _restore_list(self, kept: MembersChange | None, index: int) -> None:
         """Begins with the list in a snapshot of the entry ``index``. Later lists in the log stay."""
         first = self._configured if kept is None else (kept.after, kept.members)
         self._lists = [first, *(each for each in self._lists if each[0] > index)]
@@ -175,12 +175,12 @@ def with_list(kept: tuple[int, Members], pieces: Iterable[bytes]) -> Iterator[by
     snapshots of clusters that never changed their members have the bytes that they always had."""
     index, members = kept
     if index:
-        row = encode_change(Change(index, members))
+        row = encode_change(MembersChange(index, members))
         yield _HEAD.pack(_MAGIC, len(row)) + row
     yield from pieces
 
 
-def split_list(state: memoryview) -> tuple[Change | None, memoryview]:
+def split_list(state: memoryview) -> tuple[MembersChange | None, memoryview]:
     """Returns the list of members in a snapshot, if there is one, and the state behind it."""
     if bytes(state[: len(_MAGIC)]) != _MAGIC:
         return None, state

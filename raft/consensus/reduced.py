@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from oncekeeper.raft.consensus.membership import split_list
-from oncekeeper.raft.members import GET_VOTE, STAY, Change, Members, decode_change, encode_change
+from oncekeeper.raft.members import GET_VOTE, STAY, Members, MembersChange, decode_change, encode_change
 from oncekeeper.raft.messages import MEMBERS, TOKEN_END, command
 from oncekeeper.raft.storage.store import open_store
 
@@ -55,7 +55,7 @@ def keep_only(store: Path, cluster_id: str, kept: Members, configured: Members, 
             name for name in dict.fromkeys((*known.names, *configured.names)) if name not in kept.names
         )
         gone = tuple(name for name in gone if name not in known.removed)
-        change = encode_change(Change(0, Members(staying, (*known.removed, *gone))))
+        change = encode_change(MembersChange(0, Members(staying, (*known.removed, *gone))))
         index = journal.last_index + 1
         journal.add(command(MEMBERS, 0, 0, change), index, journal.getCurrentTerm())
         journal.sync()

@@ -18,7 +18,7 @@ from __future__ import annotations
 from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import EngineCorrupt, Ports
-from oncekeeper.raft.consensus.snapshot_transfer import Snapshots
+from oncekeeper.raft.consensus.snapshot_transfer import SnapshotTransfer
 from oncekeeper.raft.messages import APPEND_BYTES, MEMBERS, AppendEntries, AppendReply, StaleTerm
 
 APPENDS_PER_TURN = 8
@@ -26,7 +26,7 @@ APPENDS_PER_TURN = 8
 ENTRIES_PER_APPEND = 2048
 
 
-class Replication(Snapshots):
+class Replication(SnapshotTransfer):
     def __init__(self, ports: Ports) -> None:
         self._ack: tuple[Node, int] | None = None
         """(leader, index): we must acknowledge to this leader that our log equals its log up to this index."""

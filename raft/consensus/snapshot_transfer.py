@@ -29,7 +29,7 @@ from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import EngineCorrupt, Install, Ports, SnapshotSource
 from oncekeeper.raft.consensus.membership import Memberships, split_list, with_list
-from oncekeeper.raft.members import Change
+from oncekeeper.raft.members import MembersChange
 from oncekeeper.raft.messages import MEMBERS, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, SnapshotReply, StaleTerm
 
 log = logging.getLogger(__name__)
@@ -81,7 +81,7 @@ class Incoming:
         self._pages.close()
 
 
-class Snapshots(Memberships):
+class SnapshotTransfer(Memberships):
     def __init__(self, ports: Ports) -> None:
         self.snapshot_index = 1
         self._outgoing: dict[Node, Outgoing] = {}
@@ -250,7 +250,7 @@ class Snapshots(Memberships):
             self._arrived = None
             return
         taking_on: list[Callable[[], None]] = []
-        kept: list[Change | None] = []
+        kept: list[MembersChange | None] = []
 
         def write() -> Install:
             # Read the state before storing it. If this program cannot read it, our old snapshot must stay.
@@ -267,7 +267,9 @@ class Snapshots(Memberships):
             arrived.index, write, lambda index: self._installed(index, arrived.term, taking_on[0], kept[0])
         )
 
-    def _installed(self, index: int, term: int, take_on: Callable[[], None], kept: Change | None) -> None:
+    def _installed(
+        self, index: int, term: int, take_on: Callable[[], None], kept: MembersChange | None
+    ) -> None:
         self._arrived = None
         if index <= self.applied_index:
             return  # we have applied later entries while it was written

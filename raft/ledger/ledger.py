@@ -11,7 +11,7 @@ the node must stop. A node whose program is too old for this ledger must stop to
 raises nothing else.
 
 ``apply`` first looks up the token (proposer, sequence) of a proposal, so it is safe to propose the same again
-(raft/ledger/idempotency.py). The rules are in the modules claims, sessions, suspects, schedules and queues beside
+(raft/ledger/tokens.py). The rules are in the modules claims, sessions, suspects, schedules and queues beside
 this one; the state, and the functions that change it, are in state.py.
 """
 
@@ -30,7 +30,6 @@ from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger.access import put_access
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
-from oncekeeper.raft.ledger.idempotency import UINT64_MAX
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
 from oncekeeper.raft.ledger.renewal import renew
@@ -43,6 +42,7 @@ from oncekeeper.raft.ledger.state import (
     LedgerState,
     Session,
 )
+from oncekeeper.raft.ledger.tokens import UINT64_MAX
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]

@@ -27,7 +27,6 @@ from oncekeeper.dedup.executed import ExecutedSet, ExecutedView
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
-from oncekeeper.raft.ledger.idempotency import ProposerRow
 from oncekeeper.raft.ledger.limits import LimitsRow
 from oncekeeper.raft.ledger.state import (
     Access,
@@ -41,6 +40,7 @@ from oncekeeper.raft.ledger.state import (
     Session,
     TaskValue,
 )
+from oncekeeper.raft.ledger.tokens import ProposerRow
 from oncekeeper.raft.ledger.waiting_line import LinePlace
 
 

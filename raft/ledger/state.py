@@ -33,8 +33,8 @@ from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.commands import Deleted, Event, Heartbeat, LimitChanged, Outcome, Span, Timetable
-from oncekeeper.raft.ledger.idempotency import Tokens
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.tokens import Tokens
 
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled
 

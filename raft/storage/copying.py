@@ -10,8 +10,8 @@ import shutil
 from pathlib import Path
 
 from oncekeeper.raft.storage.recovery import MARK_NAME
-from oncekeeper.raft.storage.snapshot_file import NAME as SNAPSHOT_NAME
-from oncekeeper.raft.storage.snapshot_file import SnapshotGap
+from oncekeeper.raft.storage.snapshot_store import NAME as SNAPSHOT_NAME
+from oncekeeper.raft.storage.snapshot_store import SnapshotGap
 from oncekeeper.raft.storage.store import INITIALISED, open_store
 
 TRIES = 20

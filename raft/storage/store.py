@@ -30,7 +30,12 @@ from pathlib import Path
 from oncekeeper.raft.storage.files import OS_FILES, Files
 from oncekeeper.raft.storage.journal import JournalDamaged, RaftJournal
 from oncekeeper.raft.storage.recovery import quarantine
-from oncekeeper.raft.storage.snapshot_file import SnapshotDamaged, SnapshotGap, SnapshotStore, check_alignment
+from oncekeeper.raft.storage.snapshot_store import (
+    SnapshotDamaged,
+    SnapshotGap,
+    SnapshotStore,
+    check_alignment,
+)
 
 _log = logging.getLogger("oncekeeper.raft")
 

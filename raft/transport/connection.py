@@ -73,7 +73,7 @@ class LinkTimings:
 class PeerLink:
     name: str
     address: Address | None  # None: the peer dials us
-    connection: Connection | None = None
+    connection: PeerConnection | None = None
 
     @property
     def connected(self) -> bool:
@@ -100,20 +100,20 @@ class ConnectionOwner(Protocol):
     receiver: Receiver
     peers: dict[str, PeerLink]
 
-    def opened(self, connection: Connection) -> bool:
+    def opened(self, connection: PeerConnection) -> bool:
         """Returns False if the connection must be closed at once."""
 
     def proof(self, side: bytes, hello: Hello, answer_id: str, answer_nonce: bytes) -> bytes:
         """Returns the HMAC with which one side proves that it knows the cluster's secret."""
 
-    def adopt(self, connection: Connection, peer: PeerLink) -> None:
+    def adopt(self, connection: PeerConnection, peer: PeerLink) -> None:
         """Called when the other end has proved to be this peer."""
 
-    def lost(self, connection: Connection) -> None:
+    def lost(self, connection: PeerConnection) -> None:
         """Called when the connection is closed, maybe twice."""
 
 
-class Connection(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """One socket: first a handshake, then frames."""
 
     def __init__(self, owner: ConnectionOwner, dialled: PeerLink | None) -> None:

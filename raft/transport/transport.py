@@ -43,8 +43,8 @@ from oncekeeper.raft.transport.connection import (
     ROLE,
     UNPROVEN,
     Address,
-    Connection,
     LinkTimings,
+    PeerConnection,
     PeerLink,
     Receiver,
 )
@@ -76,7 +76,7 @@ class Transport:
     closed = False
     _listener: Listener | None = field(default=None, init=False)
     _tasks: list[asyncio.Task[None]] = field(factory=list, init=False)
-    _open: set[Connection] = field(factory=set, init=False)
+    _open: set[PeerConnection] = field(factory=set, init=False)
     _pinger: asyncio.TimerHandle | None = field(default=None, init=False)
     _shared: tuple[Message, bytes] | None = field(default=None, init=False)
 
@@ -86,7 +86,7 @@ class Transport:
         """Begins to listen and to dial. Raises OSError if the address is in use."""
         loop = asyncio.get_running_loop()
         limits = StrangerLimits(unheard_ms=self.timings.handshake_ms, heard_ms=2 * self.timings.handshake_ms)
-        self._listener = Listener(lambda: Connection(self, None), self._refuse, limits)
+        self._listener = Listener(lambda: PeerConnection(self, None), self._refuse, limits)
         await self._listener.start(*self.listen)
         for peer in self.peers.values():
             self._dial_if_ours(peer)
@@ -156,20 +156,20 @@ class Transport:
             await asyncio.sleep(retry_ms * random.uniform(0.5, 1.0) / 1000)
             retry_ms = min(2 * retry_ms, timings.retry_ms_max)
 
-    async def _dial(self, peer: PeerLink) -> Connection | None:
+    async def _dial(self, peer: PeerLink) -> PeerConnection | None:
         loop = asyncio.get_running_loop()
         host, port = cast(Address, peer.address)
         try:
             # If the first packet is lost, the system itself would wait for minutes (PySyncObj sets no limit).
             async with asyncio.timeout(self.timings.connect_ms / 1000):
-                _, protocol = await loop.create_connection(lambda: Connection(self, peer), host, port)
+                _, protocol = await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
         except (OSError, TimeoutError):
             return None  # no node answers there: the caller tries again later
         return protocol
 
     # --- authenticated links ----------------------------------------------------------------------------------
 
-    def adopt(self, connection: Connection, peer: PeerLink) -> None:
+    def adopt(self, connection: PeerConnection, peer: PeerLink) -> None:
         """Makes this the peer's connection, in place of an older one. It has passed the handshake."""
         if self._listener is not None:
             self._listener.proven(connection.transport)
@@ -179,7 +179,7 @@ class Transport:
             self.receiver.link_down(peer.name)
         self.receiver.link_up(peer.name)
 
-    def lost(self, connection: Connection) -> None:
+    def lost(self, connection: PeerConnection) -> None:
         if connection not in self._open:
             return  # handled already, or never accepted
         self._open.remove(connection)
@@ -190,7 +190,7 @@ class Transport:
             peer.connection = None
             self.receiver.link_down(peer.name)
 
-    def _count_stranger(self, connection: Connection) -> None:
+    def _count_stranger(self, connection: PeerConnection) -> None:
         reason = connection.refused_for
         if self.closed or (connection.dialled and not reason):
             return  # the peer that we dialled is down or starting
@@ -203,7 +203,7 @@ class Transport:
             # Log only the 1st, 2nd, 4th, 8th … refusal for each reason, so that a port scanner cannot fill the log.
             log.warning("link refused (%s, %d times): %s", reason, times, who)
 
-    def opened(self, connection: Connection) -> bool:
+    def opened(self, connection: PeerConnection) -> bool:
         if self.closed:
             return False
         self._open.add(connection)

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
+from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import http_token
-from oncekeeper.connection.http import ApiClient, NoReply
 from oncekeeper.errors import Refused
 from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.node.cluster.directory import create, read_secret

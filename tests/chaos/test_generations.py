@@ -12,14 +12,14 @@ from oncekeeper.chaos.simulation.generations import (
     KEPT,
     OLDER,
     Disaster,
-    Outcome,
+    GenerationOutcome,
     all_losses,
     run_cut,
     run_loss,
     run_survivor,
 )
 from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, several
-from oncekeeper.node.recovery.restored import Recovery
+from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session import reach
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard
@@ -35,11 +35,11 @@ def name_of(loss: Disaster) -> str:
 
 @pytest.mark.parametrize("loss", [ALL_EMPTY, CUT_OFF], ids=name_of)
 def test_a_ledger_that_is_behind_its_log_works_only_after_a_recovery(loss: Disaster) -> None:
-    assert run_loss(loss, seed=1) == Outcome(was_recovered=True)
+    assert run_loss(loss, seed=1) == GenerationOutcome(was_recovered=True)
 
 
 def test_whole_ledgers_need_no_recovery_on_an_older_log() -> None:
-    assert run_loss(Disaster((KEPT,) * 3, OLDER), seed=1) == Outcome(was_recovered=False)
+    assert run_loss(Disaster((KEPT,) * 3, OLDER), seed=1) == GenerationOutcome(was_recovered=False)
 
 
 @pytest.mark.nightly
@@ -52,21 +52,21 @@ def test_no_state_of_disks_and_log_deceives(seed: int, loss: Disaster) -> None:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 8))]
 )
 def test_tasks_that_only_waited_just_run_after_a_recovery_from_a_node_that_lagged(seed: int) -> None:
-    assert run_survivor(seed) == Outcome(was_recovered=True)
+    assert run_survivor(seed) == GenerationOutcome(was_recovered=True)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(4))
 def test_the_others_run_the_tasks_of_a_node_that_is_cut_from_the_log_alone(seed: int) -> None:
-    assert run_cut(seed) == Outcome(was_recovered=False)
+    assert run_cut(seed) == GenerationOutcome(was_recovered=False)
 
 
-def of(loss: Disaster) -> Callable[[int, PutIn], Outcome]:
+def of(loss: Disaster) -> Callable[[int, PutIn], GenerationOutcome]:
     return partial(run_loss, loss)
 
 
 NEVER_COMPARES = edit(GenerationGuard, "_fits", "progress_of(self._ledger) >= seen.progress", "True")
-PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], Outcome], str]] = {
+PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] = {
     "an empty ledger is not compared": (NEVER_COMPARES, of(ALL_EMPTY), "was given out twice"),
     "an older ledger is not compared": (NEVER_COMPARES, of(ALL_OLDER), "was given out twice"),
     "ids come before the comparison": (

@@ -17,7 +17,7 @@ from oncekeeper.chaos.recording import file as lines
 from oncekeeper.chaos.report import write_report
 from oncekeeper.chaos.scenarios import crashes
 from oncekeeper.chaos.scenarios.catalog import chosen, scenarios_in
-from oncekeeper.chaos.scenarios.run import Plan, Scenario, in_a_row, play
+from oncekeeper.chaos.scenarios.run import Scenario, ScenarioPlan, in_a_row, play
 from oncekeeper.dedup.ids import id_text
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,7 +38,7 @@ def toxiproxy() -> None:
 @pytest.mark.parametrize("scenario", RUNS, ids=lambda each: each.name)
 def test_every_invariant_holds_though(scenario: Scenario, tmp_path: Path) -> None:
     report = tmp_path / "report"
-    run = play(scenario, Plan(seed=1), logs=report)
+    run = play(scenario, ScenarioPlan(seed=1), logs=report)
     write_report(run, report)
     print(*run.notes, sep="\n")
     assert run.is_right, (run.wrong, [each for each in run.found if each.wrong])

@@ -18,7 +18,7 @@ import pytest
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.chaos.simulation.runner import find_plant, run_one
 from oncekeeper.chaos.simulation.simulated_cluster import run_seed
-from oncekeeper.chaos.simulation.world import LONG_PAUSE, Options
+from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.cli.program import run
 from oncekeeper.node.effects.performer import Performer
 
@@ -74,33 +74,33 @@ COSTLY = {
 """They take long runs, or many seeds. Only `make nightly` puts them in."""
 
 
-def told(seed: int, options: Options | None = None) -> str:
-    outcome = run_one(seed, options or Options())
+def told(seed: int, options: RunOptions | None = None) -> str:
+    outcome = run_one(seed, options or RunOptions())
     return "\n".join([f"seed {seed}: {each.what}" for each in outcome.violations] + outcome.history)
 
 
 @pytest.mark.parametrize("name", sorted(BY_NAME.keys() - COSTLY))
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     first = FIRST.get(name, 0)
-    found = find_plant(name, range(first, first + SEARCHED), Options())
+    found = find_plant(name, range(first, first + SEARCHED), RunOptions())
     assert found.seed is not None, BY_NAME[name].what
-    options = Options(**BY_NAME[name].options)
+    options = RunOptions(**BY_NAME[name].options)
     assert not run_seed(found.seed, options).violations, told(found.seed, options)
 
 
 RUNS = {
-    "the ledger forgets ended tasks": (Options(long_lives=True), 3, set()),
+    "the ledger forgets ended tasks": (RunOptions(long_lives=True), 3, set()),
     "a queue stays paused for longer than the ledger remembers": (
-        Options(long_lives=True, fault=LONG_PAUSE),
+        RunOptions(long_lives=True, fault=LONG_PAUSE),
         1,
         set(),
     ),
-    "single submits come in bursts": (Options(bursts=True), 4, {"single submits joined"}),
-    "members change": (Options(members=True), 9, {"a vote was given", "a vote was taken"}),
-    "hundreds of requests wait for peers that stall": (Options(fault="crowd"), 2, {"crowd is answered"}),
-    "firing is cut short": (Options(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
+    "single submits come in bursts": (RunOptions(bursts=True), 4, {"single submits joined"}),
+    "members change": (RunOptions(members=True), 9, {"a vote was given", "a vote was taken"}),
+    "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
+    "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
     "reschedule is cut short": (
-        Options(fault="reschedule is cut short"),
+        RunOptions(fault="reschedule is cut short"),
         3,
         {"reschedule moved", "reschedule refused"},
     ),
@@ -120,7 +120,7 @@ def test_nothing_is_lost_or_done_twice_though(kind: str):
 
 
 def test_a_run_without_faults_ends_soon_after_its_last_task():
-    report = run_seed(5, Options(faults=False))
+    report = run_seed(5, RunOptions(faults=False))
     assert not report.violations
     assert report.tasks > 10
     assert report.faults == []
@@ -128,12 +128,12 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
 
 def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed():
     seeds = [3, 41]
-    here = [run_seed(seed).digest for seed in seeds] + [run_seed(1, Options(members=True)).digest]
+    here = [run_seed(seed).digest for seed in seeds] + [run_seed(1, RunOptions(members=True)).digest]
     script = (
         "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
-        "from oncekeeper.chaos.simulation.world import Options\n"
+        "from oncekeeper.chaos.simulation.world import RunOptions\n"
         "run_seed(77)\n"  # what ran before must not matter
-        f"found = [run_seed(seed).digest for seed in {seeds}] + [run_seed(1, Options(members=True)).digest]\n"
+        f"found = [run_seed(seed).digest for seed in {seeds}] + [run_seed(1, RunOptions(members=True)).digest]\n"
         "print(','.join(found))"
     )
     for hash_seed in ("1", "4242"):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
 from oncekeeper.encryption.key_source import id_of_key

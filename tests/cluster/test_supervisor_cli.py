@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.connection.discovery import find_cluster, role_token, tls_context
-from oncekeeper.connection.http import ApiClient
 from oncekeeper.node.cluster.directory import create, open_cluster
 from oncekeeper.node.cluster.locks import is_held, lock_holder
 from oncekeeper.node.cluster.supervisor import child_environment

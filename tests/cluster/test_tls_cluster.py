@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.cli.connection import connect_directory
+from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.program import run
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import open_cluster

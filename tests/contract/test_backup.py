@@ -14,7 +14,7 @@ from oncekeeper.raft.members import Member, Members, decode_change
 from oncekeeper.raft.messages import NO_OP, TOKEN_END, command
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.journal import RaftJournal
-from oncekeeper.raft.storage.snapshot_file import SnapshotStore
+from oncekeeper.raft.storage.snapshot_store import SnapshotStore
 from tests.support.log_suite import keyed, run
 from tests.support.real_cluster import eventually
 

@@ -23,8 +23,8 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.context import CurrentTask, TaskHost, attempt_of
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.handlers import Handler
+from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.handlers import calls_of
-from oncekeeper.worker.owning import hosts
 
 PAYMENTS = "CREATE TABLE payments (order_id INTEGER, cents INTEGER)"
 

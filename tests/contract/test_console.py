@@ -13,8 +13,8 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from oncekeeper.console import keys
 from oncekeeper.console.access import Person, Signer
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.server import ACTS, READS, Console
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.server import ACTS, READS, ConsoleServer
 from tests.support.cli_server import Asked, FakeNode, serving
 
 TOKEN = "a" * 64
@@ -38,8 +38,10 @@ Browser = TestClient[Any, Any]
 async def browsing(url: str = "", **answers: Any) -> AsyncIterator[tuple[Browser, FakeNode]]:
     """Yields a browser that is not signed in, and the node."""
     with serving(ANSWERS | answers) as node:
-        nodes = Nodes(["127.0.0.1:1", f"127.0.0.1:{node.port}"], TOKEN, None)  # nothing listens at the first
-        app = Console(nodes, Signer(TOKEN), "/srv/data", url).app()
+        nodes = NodeClient(
+            ["127.0.0.1:1", f"127.0.0.1:{node.port}"], TOKEN, None
+        )  # nothing listens at the first
+        app = ConsoleServer(nodes, Signer(TOKEN), "/srv/data", url).app()
         async with TestClient(TestServer(app), cookie_jar=CookieJar(unsafe=True)) as browser:
             yield browser, node
 

@@ -18,8 +18,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from oncekeeper.console import store
 from oncekeeper.console.access import Person, Signer
 from oncekeeper.console.bulk import PIECE
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.server import Console
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.server import ConsoleServer
 from tests.contract.test_console import ANSWERS, TOKEN, Browser, post, sign_in
 from tests.support.cli_server import Asked, serving
 from tests.support.key_files import ONE, TWO, key_ring
@@ -78,8 +78,8 @@ async def browsing(
 ) -> AsyncIterator[Browser]:
     """Signs a person in to a new console, which keeps its data in this file."""
     with serving(cluster.answers) as node:
-        nodes = Nodes([node.url.removeprefix("http://")], TOKEN, None)
-        app = Console(nodes, Signer(TOKEN), "/srv/data", "", file).app()
+        nodes = NodeClient([node.url.removeprefix("http://")], TOKEN, None)
+        app = ConsoleServer(nodes, Signer(TOKEN), "/srv/data", "", file).app()
         async with TestClient(TestServer(app), cookie_jar=CookieJar(unsafe=True)) as browser:
             await sign_in(browser, person)
             yield browser

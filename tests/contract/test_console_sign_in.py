@@ -20,10 +20,10 @@ from joserfc.jwk import ECKey, OctKey
 from oncekeeper.cli.console import running_link
 from oncekeeper.console import store
 from oncekeeper.console.access import Person, Signer
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.server import Console
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.server import ConsoleServer
 from oncekeeper.console.settings import BadSettings, SignIn, read_settings
-from oncekeeper.console.sign_in import Provider
+from oncekeeper.console.sign_in import SignInProvider
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.supervisor import child_environment
 from tests.support.cli_shop import command
@@ -41,8 +41,11 @@ async def browsing(claims: dict[str, Any], **settings: Any) -> AsyncIterator[tup
     async with openid_provider(claims) as openid:
         groups = {"act": ("oncall",), "view": ("staff",)}
         asked = SignIn(issuer=openid.issuer, client_id=CLIENT, client_secret=SECRET, **(groups | settings))
-        console = Console(
-            Nodes(["127.0.0.1:1"], TOKEN, None), Signer(TOKEN), "c", provider=Provider(asked, TOKEN)
+        console = ConsoleServer(
+            NodeClient(["127.0.0.1:1"], TOKEN, None),
+            Signer(TOKEN),
+            "c",
+            provider=SignInProvider(asked, TOKEN),
         )
         async with TestClient(TestServer(console.app()), cookie_jar=CookieJar(unsafe=True)) as browser:
             yield browser, openid
@@ -175,7 +178,7 @@ async def test_a_cookie_of_any_bytes_is_only_no_session() -> None:
     async with browsing(ANN) as (browser, _):
         for path, status in (("/", 200), ("/v1/me", 401), ("/signed-in", 403)):
             reader, writer = await asyncio.open_connection("127.0.0.1", browser.port)
-            console = Console(Nodes([], TOKEN, None), Signer(TOKEN), "c")
+            console = ConsoleServer(NodeClient([], TOKEN, None), Signer(TOKEN), "c")
             cookies = f"{console._cookie}=a.\xff; {console._begun_in('')}=a.\xff"
             request = (
                 f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nCookie: {cookies}\r\n\r\n"
@@ -293,8 +296,8 @@ async def test_a_person_may_begin_a_sign_in_in_each_of_two_tabs() -> None:
 
 async def test_if_the_provider_is_away_links_still_work_and_the_person_is_told() -> None:
     asked = SignIn(issuer="http://127.0.0.1:1", client_id=CLIENT, act=("oncall",))
-    nodes = Nodes(["127.0.0.1:1"], TOKEN, None)
-    server = TestServer(Console(nodes, Signer(TOKEN), "c", provider=Provider(asked, TOKEN)).app())
+    nodes = NodeClient(["127.0.0.1:1"], TOKEN, None)
+    server = TestServer(ConsoleServer(nodes, Signer(TOKEN), "c", provider=SignInProvider(asked, TOKEN)).app())
     async with TestClient(server) as browser:
         assert (await sign_in(browser))[0] == 403
 

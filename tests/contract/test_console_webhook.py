@@ -15,8 +15,8 @@ from aiohttp.test_utils import TestServer
 
 from oncekeeper.console import store, watcher, webhook
 from oncekeeper.console.access import Signer
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.server import Console
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.server import ConsoleServer
 from oncekeeper.console.store import Store
 from tests.support.cli_server import serving
 
@@ -76,8 +76,10 @@ async def test_what_was_told_is_not_taken_back_while_the_nodes_cannot_know_it(
         async with receiving(take) as address:
             for port in (1, node.port):
                 seen.clear()
-                nodes = Nodes([f"127.0.0.1:{port}"], "token", None)
-                async with TestServer(Console(nodes, Signer("token"), "c", file=file, webhook=address).app()):
+                nodes = NodeClient([f"127.0.0.1:{port}"], "token", None)
+                async with TestServer(
+                    ConsoleServer(nodes, Signer("token"), "c", file=file, webhook=address).app()
+                ):
                     await seen.wait()
                     await asyncio.sleep(0.1)  # "gone" would follow at once
     assert told == [("new", AWAY), ("new", "Less than half of the nodes work together")]
@@ -106,8 +108,10 @@ async def test_a_receiver_that_was_away_is_told_later_and_nothing_is_told_twice(
     with serving(nodes_that_say(CALM)) as node:
         async with receiving(take) as address:
             for port, state in ((1, "new"), (node.port, "gone")):
-                nodes = Nodes([f"127.0.0.1:{port}"], "token", None)
-                async with TestServer(Console(nodes, Signer("token"), "c", url, file, webhook=address).app()):
+                nodes = NodeClient([f"127.0.0.1:{port}"], "token", None)
+                async with TestServer(
+                    ConsoleServer(nodes, Signer("token"), "c", url, file, webhook=address).app()
+                ):
                     notice = await told.get()
                     while bool(kept(file)) != (state == "new"):  # it is stored when the receiver has answered
                         await asyncio.sleep(0.01)

@@ -21,7 +21,7 @@ from oncekeeper.log.kafka.delay_index import (
     FORMAT,
     MOVE,
     PUT,
-    Change,
+    DelayChange,
     DelayIndex,
     IndexDamaged,
     IndexReads,
@@ -62,7 +62,7 @@ class Index:
         self.reader = IndexReads(file)
         self.reader.open()
 
-    def apply(self, changes: list[Change], position: int = 0, source: int = 0) -> None:
+    def apply(self, changes: list[DelayChange], position: int = 0, source: int = 0) -> None:
         self.writer.apply({source: (changes, position)})
 
     def everything(self) -> list[Delayed]:
@@ -89,10 +89,10 @@ def put(
     then: str = RUN,
     head: int = -1,
     kind: str = PUT,
-) -> Change:
+) -> DelayChange:
     message = encode_task(task(task_id, due_ms))
     head = offset if head < 0 else head
-    return Change(kind, partition, offset, task_id, due_ms, WAYS.index(then), head, message)
+    return DelayChange(kind, partition, offset, task_id, due_ms, WAYS.index(then), head, message)
 
 
 def fill(index: Index, count: int, partition: int = 0, first_id: int = 1) -> None:
@@ -124,15 +124,17 @@ def test_a_place_that_waits_stays_as_it_is_by_a_put_and_changes_by_a_move(index:
 
 
 def test_a_tombstone_ends_its_place_and_no_other_of_the_same_task(index: Index) -> None:
-    index.apply([put(0, 0, 1, NOW_MS), put(0, 7, 1, NOW_MS + 1), Change(END, 0, 0, 1), Change(END, 0, 3, 9)])
+    index.apply(
+        [put(0, 0, 1, NOW_MS), put(0, 7, 1, NOW_MS + 1), DelayChange(END, 0, 0, 1), DelayChange(END, 0, 3, 9)]
+    )
     assert index.everything() == [Delayed(NOW_MS + 1, 0, 7)]
     assert index.reader.find(1) == [Delayed(NOW_MS + 1, 0, 7)]
-    index.apply([Change(END, 0, 7, 1)])
+    index.apply([DelayChange(END, 0, 7, 1)])
     assert (index.reader.counts(), index.reader.find(1)) == ({}, [])
 
 
 def test_records_that_are_read_again_in_their_order_change_nothing(index: Index) -> None:
-    changes = [put(0, 0, 1, NOW_MS + 5), Change(END, 0, 0, 1), put(0, 2, 2, NOW_MS + 6)]
+    changes = [put(0, 0, 1, NOW_MS + 5), DelayChange(END, 0, 0, 1), put(0, 2, 2, NOW_MS + 6)]
     index.apply(changes, 3)
     index.apply(changes, 3)
     assert (index.everything(), index.reader.counts()) == ([Delayed(NOW_MS + 6, 0, 2)], {0: 1})
@@ -144,7 +146,7 @@ def test_a_position_moves_over_offsets_that_hold_nothing(index: Index) -> None:
 
 
 def test_a_message_that_is_none_is_told_as_such(index: Index) -> None:
-    index.apply([Change(PUT, 0, 0, 1, NOW_MS, 0, 0, b"not JSON")])
+    index.apply([DelayChange(PUT, 0, 0, 1, NOW_MS, 0, 0, b"not JSON")])
     ((_, item),) = index.fetch_everything()
     assert isinstance(item, Undecodable)
     assert (item.raw, item.base, item.count) == (b"not JSON", 0, 1)
@@ -248,13 +250,13 @@ def test_a_closed_index_says_so(index: Index) -> None:
 WRITER = """
 import sys
 from pathlib import Path
-from oncekeeper.log.kafka.delay_index import PUT, Change, DelayIndex
+from oncekeeper.log.kafka.delay_index import PUT, DelayChange, DelayIndex
 index = DelayIndex(Path(sys.argv[1]), "cluster-1", "topic-1", cache_bytes=1 << 18)
 index.open()
 offset = index.positions().get(0, 0)
 while True:
     end = offset + 3000
-    changes = [Change(PUT, 0, n, n + 1, 1 + n * 7919 % 1000003, 0, n, b"x" * 200) for n in range(offset, end)]
+    changes = [DelayChange(PUT, 0, n, n + 1, 1 + n * 7919 % 1000003, 0, n, b"x" * 200) for n in range(offset, end)]
     index.apply({0: (changes, end)})
     offset = end
     print(offset, flush=True)

@@ -14,9 +14,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
-from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source, id_of_key
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing
+from oncekeeper.node.history.history_file import RUN_MAX
 from oncekeeper.node.history.model import (
     Attempt,
     Ending,
@@ -27,7 +28,6 @@ from oncekeeper.node.history.model import (
 )
 from oncekeeper.node.history.postgres import HistoryDatabase
 from oncekeeper.node.history.shipper import Shipper, ShipperConfig
-from oncekeeper.node.history.sqlite import RUN_MAX
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.worker.causes import Cause
 from tests.support.key_files import ONE, TWO, write_keys
@@ -63,7 +63,7 @@ class History:
     def __init__(self, path: Path, place: str, port: int) -> None:
         self.place, _, encrypted = place.partition(", ")
         source = Source("file", str(write_keys(path.with_suffix(".keys"), ONE))) if encrypted else None
-        ring = SealingRing(source) if source else NO_KEYS
+        ring = AesGcmRing(source) if source else NO_KEYS
         self.records = HistoryStore(path, clock_ms=lambda: 10_000, ring=ring)
         self.url = f"postgresql://postgres@127.0.0.1:{port}/postgres?schema=suite_{next(schemas)}"
         self.task = ShipperConfig(self.url, CLUSTER, "n1", str(path), 0, source)
@@ -231,7 +231,7 @@ def test_without_the_key_lists_say_so_and_results_are_refused(place: str, port: 
         attempt(run(1), ending=Ending.RETRY, error="ValueError: marker"), attempt(run(1), results=(b"7",))
     )
     write_keys(tmp_path / "history.keys", TWO)
-    other = SealingRing(Source("file", str(tmp_path / "history.keys")))
+    other = AesGcmRing(Source("file", str(tmp_path / "history.keys")))
     reader: Reader = HistoryStore(tmp_path / "history.db", ring=other)
     if place == "postgres":
         reader = HistoryDatabase(history.url, CLUSTER, other)
@@ -249,11 +249,11 @@ def test_the_copy_in_postgresql_waits_for_a_missing_key_and_goes_on_if_nobody_ha
     history = History(tmp_path / "history.db", "file, encrypted", port)
     history.add(attempt(run(1), ending=Ending.RETRY, error="ValueError: marker"))
 
-    def copy(*keys: str) -> SealingRing:
+    def copy(*keys: str) -> AesGcmRing:
         source = Source("file", str(write_keys(tmp_path / f"ring of {len(keys)}", *keys)))
         with closing(Shipper(msgspec.structs.replace(history.task, keys=source))) as shipper:
             list(shipper.copy())
-        return SealingRing(source)
+        return AesGcmRing(source)
 
     with pytest.raises(KeyMissing, match="add it there"):
         copy(TWO)

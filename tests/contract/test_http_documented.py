@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 
 from oncekeeper.connection.discovery import ROLES, role_token
 from oncekeeper.console.access import Person, Signer
-from oncekeeper.console.nodes import Nodes
-from oncekeeper.console.server import ACTS, READS, Console
+from oncekeeper.console.node_client import NodeClient
+from oncekeeper.console.server import ACTS, READS, ConsoleServer
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import PRINTABLE
 from oncekeeper.node.http.routes import ROUTES
@@ -192,7 +192,7 @@ async def test_who_asks_through_the_console_is_answered_as_the_document_says(
     people = Person("root"), Person("ann", is_admin=False), Person("bob", may_act=False)
     await some_tasks(node, call)
     signer = Signer(TOKEN)
-    console = Console(Nodes([f"127.0.0.1:{call.port}"], TOKEN, None), signer, "/srv/data")
+    console = ConsoleServer(NodeClient([f"127.0.0.1:{call.port}"], TOKEN, None), signer, "/srv/data")
     async with TestClient(TestServer(console.app()), cookie_jar=DummyCookieJar()) as client:
         browser = Browser(client)
         links = [{"link": signer.link(person)} for person in people]

@@ -25,7 +25,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Mode, Part
-from oncekeeper.worker.output import Line
+from oncekeeper.worker.output import PrintedLine
 from tests.support.http_node import NOW_MS, Caller, FakeNode, handler, one, settled
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}
@@ -303,7 +303,7 @@ async def test_an_act_that_the_log_does_not_take_is_no_fault_of_the_node(
 
 async def test_a_task_tells_what_its_attempts_have_printed_on_all_nodes(node: FakeNode, call: Caller) -> None:
     await call.post("/v1/tasks", TASK)
-    node.outputs.add(Line("the bank is slow", "1", "shop.charge", 2, "shop", 30, fence=9), NOW_MS)
+    node.outputs.add(PrintedLine("the bank is slow", "1", "shop.charge", 2, "shop", 30, fence=9), NOW_MS)
     told = {"at": None, "level": "info", "text": "hello", "logger": "", "exception": ""}
     there = {"attempt": 1, "fence": 4, "node": "n2", "lines": [told]}
     node.peers = {"n2": "10.0.0.2:1", "n3": "10.0.0.3:1"}

@@ -10,10 +10,10 @@ import textwrap
 from pathlib import Path
 
 from oncekeeper.chaos.simulation.machines.disk import Loss
+from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.node.history.model import TaskOutput
-from oncekeeper.node.history.sqlite import HistoryFile
 from oncekeeper.raft.storage.journal import RaftJournal
-from oncekeeper.raft.storage.snapshot_file import Snapshot, SnapshotStore
+from oncekeeper.raft.storage.snapshot_store import Snapshot, SnapshotStore
 from tests.support.powerloss import PowerLossRecorder, Recording
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -133,9 +133,9 @@ def test_journal_snapshot_and_history_of_a_node_survive(tmp_path: Path) -> None:
         import os
         from pathlib import Path
         from oncekeeper.node.history.model import TaskOutput
-        from oncekeeper.node.history.sqlite import HistoryFile
+        from oncekeeper.node.history.history_file import HistoryFile
         from oncekeeper.raft.storage.journal import RaftJournal
-        from oncekeeper.raft.storage.snapshot_file import SnapshotStore
+        from oncekeeper.raft.storage.snapshot_store import SnapshotStore
         journal = RaftJournal.open("raft/journal")
         SnapshotStore("raft/snapshots").write(1, 1, [b"state"])()
         journal.add(b"kept", 1, 1)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.cli.connection import Api
+from oncekeeper.cli.api import Api
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import Cluster
@@ -134,7 +134,7 @@ async def test_clients_and_the_command_line_need_the_authority_and_no_certificat
                 assert client.request("GET", "/v1/health")["ok"] is True
         monkeypatch.setenv("ONCEKEEPER_TOKEN", TOKEN)
         monkeypatch.setenv("ONCEKEEPER_CA", str(files.authority))
-        from oncekeeper.cli.connection import connect
+        from oncekeeper.cli.api import connect
 
         assert connect(f"https://127.0.0.1:{port}").get("/v1/health")["ok"] is True
 

@@ -18,7 +18,7 @@ from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, Wor
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
-from oncekeeper.worker.output import Line
+from oncekeeper.worker.output import PrintedLine
 from oncekeeper.worker.reaper import LIFE_AT
 from oncekeeper.worker.work_journal import DATA_AT
 from tests.support.worker_pool import (
@@ -151,7 +151,7 @@ async def test_what_handlers_print_becomes_lines_with_the_task_and_never_frames(
 
 
 def test_what_handlers_log_reaches_the_node_with_task_handler_and_attempt(tmp_path: Path) -> None:
-    async def act(app: str, handler: str, count: int) -> list[Line]:
+    async def act(app: str, handler: str, count: int) -> list[PrintedLine]:
         async with bench(tmp_path / handler, app=app) as it:
             await it.run(handler, body(order=7), start=42)
             await until(lambda: len(printed(it)) == count, f"{count} lines")
@@ -159,14 +159,14 @@ def test_what_handlers_log_reaches_the_node_with_task_handler_and_attempt(tmp_pa
 
     about = {"task": "42", "attempt": 1, "fence": 5}
     info, error, once = asyncio.run(act("tests.support.worker_app:app", "bad.logs", 3))
-    assert info == Line("order 7\nis charged", handler="bad.logs", logger="shop", **about)
+    assert info == PrintedLine("order 7\nis charged", handler="bad.logs", logger="shop", **about)
     assert (error.text, error.level) == ("order 7 has no receipt", logging.ERROR)
     assert error.exception.endswith("ValueError: half an emoji: \\ud83d")
-    assert once == Line("by a handler of its own", handler="bad.logs", **about)
+    assert once == PrintedLine("by a handler of its own", handler="bad.logs", **about)
 
     # This one has called basicConfig() when it was imported, so its log is what it prints.
     (line,) = asyncio.run(act("tests.support.logging_app:app", "logging.charge", 1))
-    assert line == Line("INFO: order 7 is charged", handler="logging.charge", **about)
+    assert line == PrintedLine("INFO: order 7 is charged", handler="logging.charge", **about)
 
 
 def printed(it: Bench) -> list[tuple[str, str]]:

@@ -15,7 +15,7 @@ from oncekeeper.node.pools import slot as slots
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.slot import Handed, Slot
-from oncekeeper.worker.frames import Hello, Reported
+from oncekeeper.worker.frames import ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
 from oncekeeper.worker.work_journal import Journal
 from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running, until
@@ -77,13 +77,15 @@ async def test_a_program_of_another_kind_gets_the_usual_signals(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("message", "rule"),
     [
-        (Reported((Report(1, (), -5, 0, 0, 1),)), "Expected `int` >= 0 - at `$[1][0].started_ms`"),
-        (Reported((Report(1, (LATER,), 0, 0, 0, 1),)), "at `$[1][0].parts[0][7]`"),
-        (Hello(1, (msgspec.structs.replace(INFO, kind="thread"),)), "at `$[2][0][1]`"),
-        (Hello(1, (msgspec.structs.replace(INFO, on_doubt="ask"),)), "at `$[2][0][8]`"),
+        (ReportFrame((Report(1, (), -5, 0, 0, 1),)), "Expected `int` >= 0 - at `$[1][0].started_ms`"),
+        (ReportFrame((Report(1, (LATER,), 0, 0, 0, 1),)), "at `$[1][0].parts[0][7]`"),
+        (WorkerHello(1, (msgspec.structs.replace(INFO, kind="thread"),)), "at `$[2][0][1]`"),
+        (WorkerHello(1, (msgspec.structs.replace(INFO, on_doubt="ask"),)), "at `$[2][0][8]`"),
     ],
 )  # fmt: skip
-def test_numbers_and_names_that_would_stop_the_node_are_refused(message: Hello | Reported, rule: str) -> None:
+def test_numbers_and_names_that_would_stop_the_node_are_refused(
+    message: WorkerHello | ReportFrame, rule: str
+) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
     assert rule in str(caught.value)

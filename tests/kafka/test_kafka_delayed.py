@@ -21,7 +21,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
 from oncekeeper.log.kafka.delay_follower import FollowedReads
-from oncekeeper.log.kafka.delay_index import Change, DelayIndex, IndexReads
+from oncekeeper.log.kafka.delay_index import DelayChange, DelayIndex, IndexReads
 from oncekeeper.log.kafka.delay_records import change_of
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.log import KafkaLog
@@ -65,7 +65,7 @@ def other(url: str, tmp_path: Path, log: KafkaLog) -> Iterator[KafkaLog]:
         yield other
 
 
-def changes(records: Iterable[Message]) -> Iterator[Change]:
+def changes(records: Iterable[Message]) -> Iterator[DelayChange]:
     for record in sorted(records, key=lambda record: record.offset() or 0):
         with suppress(ValueError):  # it is none of ours
             yield change_of(record)[0]

@@ -100,7 +100,7 @@ def again_until(log: KafkaLog, batches: list[TaskBatch]) -> None:
 def test_an_unreachable_broker_is_a_clear_error_within_the_deadline_each_time(
     mortal_kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.log.kafka.producer.PROBE_S", 0.5)
+    monkeypatch.setattr("oncekeeper.log.kafka.sender.PROBE_S", 0.5)
     log = opened(mortal_kafka.bootstrap(), "unreachable", send_timeout_ms=2000)
     again_until(log, [run(1)])  # a broker that has just started may need longer to give a producer its id
     mortal_kafka.kill()
@@ -132,7 +132,7 @@ def test_an_unreachable_broker_is_a_clear_error_within_the_deadline_each_time(
 def test_more_than_the_buffers_hold_is_sent_in_turns(
     kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.log.kafka.producer.BUFFERED_MAX", 1000)
+    monkeypatch.setattr("oncekeeper.log.kafka.sender.BUFFERED_MAX", 1000)
     log = opened(kafka.bootstrap(), prefix)
     appended = log.append([run(1, 20_000)])
     assert sum(each.count for each in appended) == 20_000

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from oncekeeper import App, InvalidTask, UnencodableResult
-from oncekeeper.conversion import arguments
+from oncekeeper.conversion import signature
 from oncekeeper.handlers import Handler
 from oncekeeper.worker.messages import Ended
 from tests.support import drawn_calls
@@ -68,13 +68,13 @@ def test_a_handler_gets_what_a_direct_call_gets(seeds: range) -> None:
 
 
 def test_it_is_noticed_if_submit_does_not_compare(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "worst_change", lambda *_: None)
+    monkeypatch.setattr(signature, "worst_change", lambda *_: None)
     with pytest.raises(AssertionError, match="seed"):
         check_calls(range(300))
 
 
 def test_it_is_noticed_if_a_body_does_not_say_how_it_was_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "mark_of", lambda _: None)
+    monkeypatch.setattr(signature, "mark_of", lambda _: None)
     with pytest.raises(AssertionError, match="seed"):
         check_calls(range(1500))
 

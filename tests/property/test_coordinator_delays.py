@@ -19,7 +19,7 @@ from oncekeeper.node.operations.reschedule import (
 )
 from oncekeeper.raft.ledger.commands import Advance, Answered, Cancel, Claim, Hold, Outcome
 from oncekeeper.worker.messages import HandlerInfo
-from tests.support.coordinated import Rescheduler, World, handler, run_schedule, settle_all
+from tests.support.coordinated import RescheduleCaller, World, handler, run_schedule, settle_all
 
 HOUR_MS = 3_600_000
 SLOW_RETRY = HandlerInfo("app.flaky", "cpu", "short", False, 10_000, 4, 61_000, 64_000, "check", "default")
@@ -155,7 +155,7 @@ def test_a_task_that_is_due_soon_waits_in_memory_and_is_rescheduled_all_the_same
     world = started()
     task_id, _ = submit_soon(world, 1_000, then)
     due_ms = world.wall_ms + ahead_ms
-    assert Rescheduler(world).reschedule(task_id, due_ms) == Rescheduled()
+    assert RescheduleCaller(world).reschedule(task_id, due_ms) == Rescheduled()
     settle_all(world)
     check(world, {task_id: due_ms})
     assert world.started[0][1] < due_ms + 1_000, "and not by the old time, nor when the hold would have ended"
@@ -165,7 +165,7 @@ def test_whoever_reads_the_message_later_finds_that_it_was_rescheduled() -> None
     world = started()
     task_id, _ = submit_soon(world, 1_000)
     due_ms = world.wall_ms + 9_000
-    assert Rescheduler(world).reschedule(task_id, due_ms) == Rescheduled()
+    assert RescheduleCaller(world).reschedule(task_id, due_ms) == Rescheduled()
     for name in ("n1", "n2"):  # before any position has passed it
         world.nodes[name].kill()
     settle_all(world)
@@ -177,7 +177,7 @@ def test_one_that_fell_due_while_it_was_held_is_looked_up_before_it_starts() -> 
     task_id, _ = submit_soon(world, 1_000)
     world.pass_time(1_100)  # it waits for its claim to be answered
     due_ms = world.wall_ms + 5_000
-    assert Rescheduler(world).reschedule(task_id, due_ms) == Rescheduled()
+    assert RescheduleCaller(world).reschedule(task_id, due_ms) == Rescheduled()
     settle_all(world)
     check(world, {task_id: due_ms})
 
@@ -185,18 +185,18 @@ def test_one_that_fell_due_while_it_was_held_is_looked_up_before_it_starts() -> 
 def test_what_has_started_or_waits_for_its_turn_is_refused_and_held_up_by_nothing() -> None:
     world = started()
     (plain,) = world.submit("app.checked", 1)
-    assert Rescheduler(world).reschedule(plain, world.wall_ms + 9_000) == NotDelayed()
+    assert RescheduleCaller(world).reschedule(plain, world.wall_ms + 9_000) == NotDelayed()
     (kept,) = world.submit("app.checked", 1, due_ms=world.wall_ms + 3_000, then="enqueue")
     world.read()
     while not world.log.find(kept)[1:]:
         world.pass_time(100)
     before_ms = world.wall_ms
-    assert Rescheduler(world).reschedule(kept, world.wall_ms + 9_000) == NotDelayed()
+    assert RescheduleCaller(world).reschedule(kept, world.wall_ms + 9_000) == NotDelayed()
     settle_all(world)
     check(world, {plain: 0, kept: 0})
     assert world.started[-1][1] < before_ms + 1_000
-    assert Rescheduler(world).reschedule(kept, world.wall_ms + 9_000) == NotDelayed()
-    assert Rescheduler(world).reschedule(99_999, world.wall_ms) == NoSuchTask()
+    assert RescheduleCaller(world).reschedule(kept, world.wall_ms + 9_000) == NotDelayed()
+    assert RescheduleCaller(world).reschedule(99_999, world.wall_ms) == NoSuchTask()
 
 
 def test_an_append_to_the_queue_that_a_crash_cut_short_is_no_reschedule() -> None:
@@ -208,7 +208,7 @@ def test_an_append_to_the_queue_that_a_crash_cut_short_is_no_reschedule() -> Non
     (row,) = world.log.delays.find(task_id)
     ((_, item),) = world.log.delays.fetch([row])
     world.log.append([enqueued(item.batch)])  # type: ignore[union-attr]
-    assert Rescheduler(world).reschedule(task_id, world.wall_ms + HOUR_MS) == NotDelayed()
+    assert RescheduleCaller(world).reschedule(task_id, world.wall_ms + HOUR_MS) == NotDelayed()
     world.read()
     settle_all(world)
     check(world, {task_id: 0})
@@ -218,7 +218,7 @@ def test_a_node_that_does_not_answer_makes_it_unknown(monkeypatch: pytest.Monkey
     monkeypatch.setattr("oncekeeper.node.operations.reschedule.TELL_S", 0.2)
     world = started()
     task_id, _ = submit_soon(world, 1_000)
-    store = Rescheduler(world)
+    store = RescheduleCaller(world)
     store.silent.add("n2")
     assert store.reschedule(task_id, world.wall_ms + 9_000) == Untold(frozenset({"n2"}))
     store.silent.clear()
@@ -231,7 +231,7 @@ def test_a_node_that_does_not_answer_makes_it_unknown(monkeypatch: pytest.Monkey
 def test_a_hold_that_ran_out_on_the_way_is_not_believed() -> None:
     world = started()
     task_id, _ = submit_soon(world, 1_000)
-    store = Rescheduler(world)
+    store = RescheduleCaller(world)
 
     async def slow(timeout_ms: int) -> None:
         world.pass_time(400)
@@ -246,7 +246,7 @@ def test_a_task_that_starts_because_another_reschedule_freed_it_is_not_said_to_b
     """Its new time is in the store by then. Found by the simulated run 1547."""
     world = started()
     task_id, _ = submit_soon(world, 1_000)
-    store = Rescheduler(world)
+    store = RescheduleCaller(world)
 
     async def freed_by_another(timeout_ms: int) -> None:
         world.propose((Hold(ids_of([task_id]), 0),))

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import pytest
 from bitarray import bitarray
 
-from oncekeeper.dedup import bloom, keyed, ranges
+from oncekeeper.dedup import bloom, key_generation, ranges
 from oncekeeper.dedup.bloom import FilterView, Hashes
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.dedup.keyed import GenerationView, KeyGeneration
+from oncekeeper.dedup.key_generation import GenerationView, KeyGeneration
 from oncekeeper.dedup.ranges import CONTAINER_IDS, Container
 
 RETENTION_MS = 1_000
@@ -170,9 +170,9 @@ def check_all(seeds: range, error_rate: float = 0.5) -> None:
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sizes at which a few hundred ids see every change of form."""
     monkeypatch.setattr(ranges, "RUNS_MAX", 6)
-    monkeypatch.setattr(keyed, "FILTER_KEYS_MIN", 16)
-    monkeypatch.setattr(keyed, "_FILL", 4)
-    monkeypatch.setattr(keyed, "_BUCKETS_PER_PIECE", 8)
+    monkeypatch.setattr(key_generation, "FILTER_KEYS_MIN", 16)
+    monkeypatch.setattr(key_generation, "_FILL", 4)
+    monkeypatch.setattr(key_generation, "_BUCKETS_PER_PIECE", 8)
     monkeypatch.setattr(bloom, "PIECE_BYTES", 64)
 
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids, id_text, keyed_id
-from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, readable_part
 from oncekeeper.errors import InvalidTask
@@ -24,7 +24,7 @@ from oncekeeper.message.envelope import TaskBatch, encode_task, header_of, valid
 from tests.support.key_files import ONE, TWO, PromptRing, write_keys
 from tests.support.log_suite import ids_in, run
 
-RING = SealingRing(Source("command", f"echo {ONE}"))
+RING = AesGcmRing(Source("command", f"echo {ONE}"))
 
 
 class Record:

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from oncekeeper.dedup import suspects as suspect_values
 from oncekeeper.raft.ledger import claims as ledger_claims
-from oncekeeper.raft.ledger import idempotency as ledger_tokens
 from oncekeeper.raft.ledger import queues as ledger_registry
 from oncekeeper.raft.ledger import schedules as ledger_schedules
 from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import snapshot as ledger_snapshot
 from oncekeeper.raft.ledger import state as ledger_state
 from oncekeeper.raft.ledger import suspects as ledger_suspects
+from oncekeeper.raft.ledger import tokens as ledger_tokens
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt
 from tests.support.ledger_model import KINDS, random_steps, run
 

@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
-from oncekeeper.node.operations.reschedule import Rescheduling, Result
+from oncekeeper.node.operations.reschedule import Rescheduler, Result
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Allocated,
@@ -337,7 +337,7 @@ class FakeNode:
         self.alive = False
 
 
-class Rescheduler:
+class RescheduleCaller:
     """Runs node/operations/reschedule.py on the world's ledger, log and nodes."""
 
     def __init__(self, world: World) -> None:
@@ -362,7 +362,7 @@ class Rescheduler:
         return True
 
     def reschedule(self, task_id: TaskId, due_ms: int) -> Result:
-        steps = Rescheduling(
+        steps = Rescheduler(
             self.world.ledger,
             propose=self.propose,
             barrier=self.barrier,

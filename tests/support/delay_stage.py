@@ -18,12 +18,12 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.chaos.harness.network_faults import Links
+from oncekeeper.chaos.harness.network_faults import NetworkFaults
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
 from oncekeeper.chaos.strike_and_heal import Fault
+from oncekeeper.connection.api_client import ApiClient, NoReply, Reply
 from oncekeeper.connection.discovery import tls_context
-from oncekeeper.connection.http import ApiClient, NoReply, Reply
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import time_text
@@ -57,7 +57,7 @@ class Wait:
 class Stage:
     def __init__(self, cluster: RealCluster, folder: Path, proxies: Toxiproxy) -> None:
         self.cluster = cluster
-        self.links = Links(cluster.cluster, proxies)
+        self.links = NetworkFaults(cluster.cluster, proxies)
         self._shims = {node: Shim(folder, node) for node in cluster.nodes}
         # Of each node its wall clock's offsets: from when (at the earliest), until when (at the latest), and ms.
         self._clocks: dict[str, list[tuple[int, int, int]]] = {n: [(0, FOREVER, 0)] for n in cluster.nodes}

@@ -61,7 +61,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.storage import format as segments
 from oncekeeper.raft.storage.recovery import MARK_NAME, JournalError, recover, segment_name
-from oncekeeper.raft.storage.snapshot_file import SnapshotError, SnapshotHeader, SnapshotStore
+from oncekeeper.raft.storage.snapshot_store import SnapshotError, SnapshotHeader, SnapshotStore
 from oncekeeper.raft.transport.tls import TlsRefused, certified_node
 from oncekeeper.worker import frames
 from oncekeeper.worker import work_journal as layout

@@ -56,7 +56,7 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.members import Change, Member, Members
+from oncekeeper.raft.members import Member, Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import Ended, HandlerInfo, HandlerTimes, Part, Work
 
@@ -173,7 +173,7 @@ class FakeNode:
     def heard_members(self) -> tuple[int, Members]:
         return self.members
 
-    async def change_members(self, change: Change, timeout_ms: int) -> None:
+    async def change_members(self, change: MembersChange, timeout_ms: int) -> None:
         self.members = (self.members[0] + 1, change.members)
 
     async def barrier(self, timeout_ms: int) -> None:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.kafka.delay_follower import Follower
+from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import Names, parse_url
 from oncekeeper.log.kafka.settings import KafkaSettings
@@ -15,14 +15,14 @@ from tests.support.kafka_broker import ANSWER_S
 from tests.support.real_cluster import eventually
 
 
-def follower(url: str, file: Path, settings: Mapping[str, str] | None = None) -> Follower:
+def follower(url: str, file: Path, settings: Mapping[str, str] | None = None) -> DelayFollower:
     address = parse_url(url)
-    made = Follower(address, KafkaSettings(settings), Names(address.prefix), "c" * 32, file)
+    made = DelayFollower(address, KafkaSettings(settings), Names(address.prefix), "c" * 32, file)
     made.start()
     return made
 
 
-def is_current(following: Follower) -> bool:
+def is_current(following: DelayFollower) -> bool:
     try:
         following.check_current()
     except LogUnusable:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import ids_of
-from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source, id_of_key
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing, keys_in
 from oncekeeper.log.port import ParkedTask, TaskLog, TaskResult
@@ -27,7 +27,7 @@ def write_keys(file: Path, *keys: str) -> Path:
     return file
 
 
-class PromptRing(SealingRing):
+class PromptRing(AesGcmRing):
     """Has read its source again when a call returns. Its clock stands until it is told otherwise."""
 
     def __init__(self, file: Path) -> None:
@@ -41,7 +41,7 @@ class PromptRing(SealingRing):
 
 
 def key_ring(file: Path, *keys: str) -> KeyRing:
-    return SealingRing(Source("file", str(write_keys(file, *keys or (ONE,)))))
+    return AesGcmRing(Source("file", str(write_keys(file, *keys or (ONE,)))))
 
 
 def tasks_wait_for_missing_keys(open_log: Callable[[KeyRing], TaskLog], folder: Path) -> None:

@@ -11,7 +11,7 @@ import random
 from typing import Any
 
 from oncekeeper.raft.consensus.base import Limits
-from oncekeeper.raft.members import GET_VOTE, STAY, Change, Member, Members, encode_change
+from oncekeeper.raft.members import GET_VOTE, STAY, Member, Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS, ForwardedCommands, Message
 from tests.support.raft_net import MemoryJournal, MemorySnapshots, Net
 
@@ -107,7 +107,7 @@ class MemberStorm:
 
     def propose(self, by: str, after: int, members: Members) -> int:
         node = self.net[by]
-        sequence = node.propose(encode_change(Change(after, members)), MEMBERS)
+        sequence = node.propose(encode_change(MembersChange(after, members)), MEMBERS)
         self.changes.append((by, node.lives, sequence))
         return sequence
 

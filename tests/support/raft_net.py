@@ -17,7 +17,7 @@ from oncekeeper.raft.consensus.base import Limits, Ports, Timings
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.members import Member, Members
 from oncekeeper.raft.messages import PAYLOAD, Message, command, token_numbers
-from oncekeeper.raft.storage.snapshot_file import Snapshot
+from oncekeeper.raft.storage.snapshot_store import Snapshot
 from tests.support.raft_machine import TallyMachine
 
 

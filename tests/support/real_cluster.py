@@ -19,7 +19,7 @@ from oncekeeper.chaos.invariants import check as checkers
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.scenarios.gather import tell_decisions, tell_log
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
-from oncekeeper.cli.connection import Api, connect_directory
+from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id

@@ -39,7 +39,7 @@ from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.causes import cause_of_text
 from oncekeeper.worker.messages import Culprit, Ended, Part, Report, Work
-from tests.support.coordinated import PARTITIONS, FakeNode, Rescheduler, World, handler
+from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
 
 STEP_MS = 100
 KEYS_KEPT_MS = 60_000
@@ -252,7 +252,7 @@ class Story(World):
 
     def do_reschedule(self, task: str, due_in: str) -> None:
         (task_id,) = self._ids(task)
-        self.tell("answer", Rescheduler(self).reschedule(task_id, self.wall_ms + duration_ms(due_in)))
+        self.tell("answer", RescheduleCaller(self).reschedule(task_id, self.wall_ms + duration_ms(due_in)))
 
     def do_schedule(self, name: str, when: str, handler: str) -> None:
         timetable = c.Timetable(when, "", handler, "default", b"{}")

@@ -21,7 +21,7 @@ import uvloop
 from oncekeeper import App
 from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction, TimeIsUp
-from oncekeeper.worker.frames import Reported, encode
+from oncekeeper.worker.frames import ReportFrame, encode
 from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
 
@@ -86,7 +86,7 @@ def leave(how: str) -> None:
         os.closerange(3, max(descriptors()) + 1)
     if how in ("scribble", "lie"):
         report = Report(999, (Part(0, 1, Ended.DONE),), 0, 0, 0, 0)
-        write_to_sockets(b"\xff\xff\xff\xff" if how == "scribble" else encode(Reported((report,))))
+        write_to_sockets(b"\xff\xff\xff\xff" if how == "scribble" else encode(ReportFrame((report,))))
         time.sleep(600)
     if how == "done":
         raise AlreadyExecuted("it stands already")

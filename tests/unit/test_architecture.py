@@ -1,7 +1,8 @@
 """Imports run down the page that docs/internals/architecture.md draws, and pure files are pure."""
 
-import re
+import ast
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -34,51 +35,32 @@ def test_every_folder_says_in_a_line_what_it_is_for():
     assert [str(each) for each in folders if not (each / "__init__.py").read_text().startswith('"""')] == []
 
 
-SHARED_NAMES = {
-    "Cancel",
-    "Cancelled",
-    "Change",
-    "Clock",
-    "Cluster",
-    "Connection",
-    "Counted",
-    "DelaysChanged",
-    "Ended",
-    "Fault",
-    "Faults",
-    "Firing",
-    "Found",
-    "Handle",
-    "Hello",
-    "History",
-    "Lane",
-    "Lease",
-    "Line",
-    "Member",
-    "Nodes",
-    "Options",
-    "Outcome",
-    "Person",
-    "Plan",
-    "Refused",
-    "Report",
-    "Reported",
-    "SessionOpened",
-    "State",
-    "SubmitFailed",
-    "Submitted",
-    "Suspect",
-    "Suspected",
-    "Testified",
-    "WorkerProcess",
-}
-"""Public classes of different files that still have the same name. Rename one of the two, and delete the entry."""
+RECORDED_EVENTS = "chaos/recording/events.py"
+"""Its classes may share names with others, because their names are part of the format of history.jsonl."""
+
+SHARED_NAMES = {"Found", "SessionOpened", "State"}
+
+
+@cache
+def classes_of(path: Path) -> list[ast.ClassDef]:
+    """Returns the public classes that the file defines at its top level."""
+    body = ast.parse(path.read_text("utf-8")).body
+    return [each for each in body if isinstance(each, ast.ClassDef) and not each.name.startswith("_")]
 
 
 def test_a_class_name_exists_once():
-    classes = re.compile(r"^ *class ([^\W_]\w*)[(:]", re.MULTILINE)
-    names = Counter(name for path in sources(ROOT) for name in classes.findall(path.read_text("utf-8")))
+    files = [path for path in sources(ROOT) if path != ROOT / RECORDED_EVENTS]
+    names = Counter(each.name for path in files for each in classes_of(path))
     assert {name for name, count in names.items() if count > 1} <= SHARED_NAMES
+
+
+def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():
+    def is_misnamed(path: Path, kind: ast.ClassDef) -> bool:
+        is_main = 2 * (kind.end_lineno - kind.lineno) > path.read_text("utf-8").count("\n")
+        return is_main and any(word.rstrip("s") not in kind.name.lower() for word in path.stem.split("_"))
+
+    found = [(path, each) for path in sources(ROOT) for each in classes_of(path)]
+    assert [f"{path.name}: {each.name}" for path, each in found if is_misnamed(path, each)] == []
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from packaging.requirements import Requirement
 from oncekeeper.cli.program import build
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.worker import work_journal as journal
-from oncekeeper.worker.frames import FRAME_BYTES_MAX, Cancel, Hello, Job, Progressed, Reported
+from oncekeeper.worker.frames import FRAME_BYTES_MAX, CancelTask, Job, Progressed, ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work
 from tests.support.docs import DOCS, GENERATED, generated_pages, written
 from tests.support.imports import FOLDERS, sources
@@ -241,7 +241,7 @@ def test_fields_are_named_in_their_order() -> None:
     assert set(needed(Work)) <= set(work)
     assert section("A **report** is a map", "Each task") == needed(Report)
     assert [each.name for each in fields(Part)][:5] == ["at", "count", "ended", "results", "error"]
-    for struct in (Hello, Job, Reported, Cancel):
+    for struct in (WorkerHello, Job, ReportFrame, CancelTask):
         shown = ", ".join(each.name for each in fields(struct))
         assert f'["{struct.__struct_config__.tag}", {shown}]' in PAGE
     assert f'["progressed", {", ".join(each.name for each in fields(Progressed))[:-10]}' in PAGE

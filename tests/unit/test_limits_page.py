@@ -11,7 +11,7 @@ import pytest
 from oncekeeper.cli.output import CELL_CHARS_MAX, print_table
 from oncekeeper.message.envelope import NAME
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
-from oncekeeper.node.history.store import RecordsLimits
+from oncekeeper.node.history.store import HistoryLimits
 from oncekeeper.raft.ledger.state import LedgerSettings
 from oncekeeper.text.cutting import cut, cut_bytes, cut_start
 from oncekeeper.worker.failures import one_line
@@ -68,8 +68,8 @@ LIMITS: dict[str, int | str] = {
     "characters of an error": "node.http.server:ERROR_CHARS_MAX",
     "characters of a value": "cli.output:CELL_CHARS_MAX",
     "bodies above": CoordinatorSettings("n1").bodies_bytes_max,
-    "results that wait": RecordsLimits().results_bytes_max,
-    "its history file": RecordsLimits().bytes_max,
+    "results that wait": HistoryLimits().results_bytes_max,
+    "its history file": HistoryLimits().bytes_max,
     "the topics of queues": "log.kafka.topic_rules:QUEUE_BYTES",
     "the other topics": "log.kafka.topic_rules:ASIDE_BYTES",
 }

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from oncekeeper.cli.connection import user_name
+from oncekeeper.cli.api import user_name
 from oncekeeper.cli.preparing import as_named
-from oncekeeper.connection.http import ApiClient
+from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.console.store import Store
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.host.pidfds import open_process, signal_process

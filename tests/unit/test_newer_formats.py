@@ -15,7 +15,7 @@ from oncekeeper import App, OncekeeperError, current_task
 from oncekeeper.chaos.local_kafka import layout
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.console.store import Store
-from oncekeeper.encryption.aes_gcm import SealingRing
+from oncekeeper.encryption.aes_gcm import AesGcmRing
 from oncekeeper.encryption.key_source import Source, parse_keys
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
@@ -110,7 +110,7 @@ def test_a_newer_memory_of_postgresql_is_refused_and_a_damaged_one_is_forgotten(
 def test_a_task_that_was_encrypted_in_a_newer_way_waits(tmp_path: Path) -> None:
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text("ab" * 32)
-    ring = SealingRing(Source("file", str(tmp_path / "keys")))
+    ring = AesGcmRing(Source("file", str(tmp_path / "keys")))
     (sealed,) = ring.seal([(b"head", b"body")])
     assert ring.open(sealed) == b"headbody"
     with pytest.raises(KeyMissing, match=NEWER):

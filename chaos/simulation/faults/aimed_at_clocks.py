@@ -11,7 +11,7 @@ from oncekeeper.chaos.simulation.world import LONG_PAUSE
 FIRING, ALL_DOWN, MOVING = "firing is cut short", "all are down", "reschedule is cut short"
 
 
-class AimedAtTimes(Strikes):
+class AimedAtClocks(Strikes):
     def aimed_at_times(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
         return {
             FIRING: (2, self._firing_cut_short),

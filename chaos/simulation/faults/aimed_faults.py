@@ -26,7 +26,7 @@ CROWD_STALL_S = 1.25
 """How long the other nodes are suspended. This is longer than a node waits before it repeats a proposal."""
 
 
-class Aimed(Strikes):
+class AimedFaults(Strikes):
     def aimed(self) -> dict[str, tuple[int, Callable[[float], Healer | None]]]:
         return {
             "forgetful voter": (2, self._forgetful_voter),

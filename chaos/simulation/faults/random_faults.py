@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 import oncekeeper.node.coordinator.delays
 from oncekeeper.chaos.recording import events as h
-from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtTimes
+from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
 from oncekeeper.chaos.simulation.faults.aimed_at_evidence import AimedAtEvidence
-from oncekeeper.chaos.simulation.faults.aimed_faults import Aimed
+from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
 from oncekeeper.chaos.simulation.faults.strikes import Healer
 from oncekeeper.chaos.simulation.machines.files import any_bit
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
@@ -31,7 +31,7 @@ PAUSE_S = 10.0
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 
-class Faults(Aimed, AimedAtEvidence, AimedAtTimes):
+class RandomFaults(AimedFaults, AimedAtEvidence, AimedAtClocks):
     def __init__(self, world: World, nodes: SimulatedNodes) -> None:
         super().__init__(world, nodes)
         world.healed_s = 2.0 + 1.5 * world.random.random()

@@ -93,7 +93,7 @@ class Scheduler:
         self._heap.clear()
 
 
-class Handle:
+class SimulatedTimer:
     """Replaces asyncio.TimerHandle, with the methods that are used."""
 
     __slots__ = ("_args", "_callback", "_context", "_when")
@@ -140,7 +140,7 @@ class NumberedTask(asyncio.Task):  # type: ignore[type-arg]
         return self.number
 
 
-class Clock:
+class SimulatedClock:
     """The clocks of a machine: a monotonic one, which drifts, and a wall clock, which may also jump."""
 
     def __init__(self, scheduler: Scheduler, rate: float, epoch_ms: int) -> None:
@@ -207,7 +207,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
     def __init__(
         self,
         scheduler: Scheduler,
-        clock: Clock,
+        clock: SimulatedClock,
         number: int,
         name: str,
         on_error: Callable[[ProcessLoop, BaseException], None],
@@ -222,7 +222,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         self.machine: Any = None
         self.process: Any = None
         self._on_error = on_error
-        self._ready: deque[Handle] = deque()
+        self._ready: deque[SimulatedTimer] = deque()
         self._turning = False
         self._numbers = 0
         self._tasks: list[NumberedTask] = []
@@ -245,7 +245,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
     def call_soon(
         self, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> Any:
-        handle = Handle(0.0, callback, args, context)
+        handle = SimulatedTimer(0.0, callback, args, context)
         self._ready.append(handle)
         if not self._turning:
             self._turning = True
@@ -259,7 +259,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         return self.call_at(self.clock.time() + delay, callback, *args, context=context)
 
     def call_at(self, when: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
-        handle = Handle(when, callback, args, context)
+        handle = SimulatedTimer(when, callback, args, context)
         scheduler = self.scheduler
         true = max(scheduler.now, self.clock.true_time(when)) + TIMER_LATE_S * scheduler.random.random()
         scheduler.at(true, self, self._due, handle)
@@ -294,14 +294,14 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
 
     def enter(self, callback: Callable[..., Any], *args: Any) -> None:
         """Runs a callback for an event from outside, such as a message, and then everything else that is ready."""
-        self._ready.append(Handle(0.0, callback, args, None))
+        self._ready.append(SimulatedTimer(0.0, callback, args, None))
         self._run_ready()
 
     def _turn(self) -> None:
         self._turning = False
         self._run_ready()
 
-    def _due(self, handle: Handle) -> None:
+    def _due(self, handle: SimulatedTimer) -> None:
         if handle._callback is not None:
             self._ready.append(handle)
             self._run_ready()

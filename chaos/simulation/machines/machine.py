@@ -59,7 +59,7 @@ class MemoryJournal(Journal):
 
 
 @dataclass
-class LifeRecord:
+class IncarnationRecord:
     """The work journals of one incarnation of a node, in the machine's memory."""
 
     manifest: Manifest | None = None
@@ -67,13 +67,13 @@ class LifeRecord:
     also: tuple[int, ...] = ()
     """The incarnations under which this life worked."""
 
-    def copy(self, born_ns: int) -> LifeRecord:
+    def copy(self, born_ns: int) -> IncarnationRecord:
         """Returns a copy as ``cp -a`` makes it at this time."""
         journals = {}
         for name, journal in self.journals.items():
             copied = journals[name] = MemoryJournal(journal.path, 0, "", born_ns)
             copied._view[:] = journal._view
-        return LifeRecord(self.manifest, journals, self.also)
+        return IncarnationRecord(self.manifest, journals, self.also)
 
 
 class WorkerParent(Protocol):
@@ -151,7 +151,7 @@ class Machine:
         self.random = world.random
         self.files = _empty_disk()
         self.boots = 1
-        self.lives: dict[int, LifeRecord] = {}
+        self.lives: dict[int, IncarnationRecord] = {}
         self.journals: dict[str, MemoryJournal] = {}
         self.workers: dict[int, MachineProcess] = {}
         self.workers_hang_until = 0.0

@@ -57,14 +57,14 @@ class Path:
 class SimulatedPeer:
     def __init__(self, name: str) -> None:
         self.name = name
-        self.connection: Connection | None = None
+        self.connection: SimulatedConnection | None = None
 
     @property
     def connected(self) -> bool:
         return self.connection is not None
 
 
-class Connection:
+class SimulatedConnection:
     """A connection between two processes. Each end has its own opinion on whether the connection is open."""
 
     def __init__(self, network: Network, ends: tuple[SimulatedTransport, SimulatedTransport]) -> None:
@@ -305,7 +305,7 @@ class Network:
         self._dial_soon(a, b)
         self.scheduler.after(LOOK_S, self.actor, self._look, a, b)
 
-    def _silent_s(self, connection: Connection, source: str, target: str) -> float:
+    def _silent_s(self, connection: SimulatedConnection, source: str, target: str) -> float:
         """Returns for how long nothing can have arrived from ``source``."""
         now = self.scheduler.now
         path = self._paths[source, target]
@@ -336,12 +336,14 @@ class Network:
             return
         if self._paths[a, b].cut or self._paths[b, a].cut or acceptor.loop.held_until > self.scheduler.now:
             return  # no answer; the next call of _look tries again
-        connection = Connection(self, (acceptor, dialler))
+        connection = SimulatedConnection(self, (acceptor, dialler))
         self._stand(connection, dialler, acceptor)
         delay = self._paths[b, a].latency_s
         self.scheduler.after(delay, acceptor.loop, self._stand, connection, acceptor, dialler)
 
-    def _stand(self, connection: Connection, end: SimulatedTransport, other: SimulatedTransport) -> None:
+    def _stand(
+        self, connection: SimulatedConnection, end: SimulatedTransport, other: SimulatedTransport
+    ) -> None:
         peer = end.peers.get(other.node_id)
         if end.closed or peer is None:
             return

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from oncekeeper.chaos.simulation.machines.loop import Killed
-from oncekeeper.chaos.simulation.world import NodeLife, World
+from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.log.delay_port import DelayStore
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.log_access import NearLog
@@ -18,7 +18,7 @@ class NodeLog(NearLog):
     """The task log as one node uses it. Reads happen at once, and writes in a thread. Writes may fail, or have an
     unknown outcome."""
 
-    def __init__(self, world: World, process: NodeLife) -> None:
+    def __init__(self, world: World, process: NodeIncarnation) -> None:
         self.reader: TaskLog = world.log_of(process.name)
         self._process = process
         self._writer = _Writer(world, process)
@@ -41,7 +41,7 @@ class NodeLog(NearLog):
 class _Writer:
     """Each write happens completely or not at all. The node may die between two writes."""
 
-    def __init__(self, world: World, process: NodeLife) -> None:
+    def __init__(self, world: World, process: NodeIncarnation) -> None:
         self.world = world
         self.process = process
         self._log = world.log_of(process.name)

@@ -7,14 +7,21 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.chaos.simulation.world import NodeLife, World
+from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.reschedule import forget_fetched
 
 
 async def ask(
-    world: World, process: NodeLife, name: str, method: str, path: str, body: Any = None, *, timeout_ms: int
+    world: World,
+    process: NodeIncarnation,
+    name: str,
+    method: str,
+    path: str,
+    body: Any = None,
+    *,
+    timeout_ms: int,
 ) -> PeerAnswer:
     """Raises PeerUnreachable. A request or an answer on a link that is cut is lost."""
     scheduler = world.scheduler
@@ -27,10 +34,10 @@ async def ask(
             # A held process handles the request when it continues.
             scheduler.after(0, peer.loop, peer.loop.enter, serve, peer)
 
-    def serve(peer: NodeLife) -> None:
+    def serve(peer: NodeIncarnation) -> None:
         peer.loop.create_task(respond(peer))
 
-    async def respond(peer: NodeLife) -> None:
+    async def respond(peer: NodeIncarnation) -> None:
         if peer.service is not None:
             told = await _route(peer, path, body)
             scheduler.after(back.latency_s, world.driver, depart, told)
@@ -51,7 +58,7 @@ async def ask(
         raise PeerUnreachable(f"node {name}: no answer within {timeout_ms} ms") from error
 
 
-async def _route(peer: NodeLife, path: str, body: Any) -> PeerAnswer:
+async def _route(peer: NodeIncarnation, path: str, body: Any) -> PeerAnswer:
     """Does what node/http/routes.py does, for the requests that nodes send each other while they work."""
     assert peer.service is not None
     if path == "/v1/handlers":

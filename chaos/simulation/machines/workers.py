@@ -20,7 +20,7 @@ from typing import Any
 from oncekeeper.chaos.simulation import workload
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, current
 from oncekeeper.chaos.simulation.machines.machine import (
-    LifeRecord,
+    IncarnationRecord,
     Machine,
     MachineProcess,
     MemoryJournal,
@@ -30,7 +30,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
-from oncekeeper.worker.frames import Down, Hello, Job, Reported, Stop
+from oncekeeper.worker.frames import Down, Job, ReportFrame, Stop, WorkerHello
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from oncekeeper.worker.work_journal import State
@@ -70,7 +70,7 @@ class SimulatedSupervisor(WorkerSupervisor):
     def _make_journals(self) -> None:
         machine = machine_here()
         names = [DOUBTS]
-        life = machine.lives[self._incarnation] = LifeRecord()
+        life = machine.lives[self._incarnation] = IncarnationRecord()
         self.doubts.journal = self._memory(life, DOUBTS)
         for kind, name in self._slot_names():
             names.append(name)
@@ -78,7 +78,7 @@ class SimulatedSupervisor(WorkerSupervisor):
         births = tuple(life.journals[name].born_ns for name in names)
         life.manifest = Manifest(1, self._incarnation, machine.boot_id, tuple(names), births)
 
-    def _memory(self, life: LifeRecord, name: str) -> MemoryJournal:
+    def _memory(self, life: IncarnationRecord, name: str) -> MemoryJournal:
         machine = machine_here()
         path = Path(f"/sim/{machine.name}/{self._incarnation}/{name}")
         journal = MemoryJournal(path, self._incarnation, machine.boot_id, machine.true_ns)
@@ -132,7 +132,7 @@ class SimulatedWorker(MachineProcess):
         machine.scheduler.after(wait_s + late_s, machine.kernel, self._look_at_lease)
 
     def _hello(self) -> None:
-        self._say(Hello(self.pid, self.machine.world.handlers))
+        self._say(WorkerHello(self.pid, self.machine.world.handlers))
 
     def _say(self, message: Any) -> None:
         if self.parent is not None:
@@ -175,7 +175,7 @@ class SimulatedWorker(MachineProcess):
     def _report(self, job: Job, position: int, ended: Ended, busy_us: int, error: str = "") -> None:
         now_ms = self.machine.clock.wall_ms()
         part = Part(position, 1, ended, None, error)
-        self._say(Reported((Report(job.work.number, (part,), now_ms, now_ms, busy_us, self.pid),)))
+        self._say(ReportFrame((Report(job.work.number, (part,), now_ms, now_ms, busy_us, self.pid),)))
 
     def _may_start(self, work: Work) -> bool:
         now_ns = self.machine.clock.time() * 1e9
@@ -269,13 +269,13 @@ class SimulatedWorker(MachineProcess):
         self._report(job, position, ended, 1000)
 
 
-class WorkerProcess:
+class SimulatedWorkerProcess:
     """Replaces node/pools/process.py."""
 
     def __init__(
         self,
-        on_hello: Callable[[Hello], None],
-        on_reports: Callable[[Reported], None],
+        on_hello: Callable[[WorkerHello], None],
+        on_reports: Callable[[ReportFrame], None],
         on_line: Callable[[str, str], None],
         on_end: Callable[[int], None],
     ) -> None:
@@ -311,7 +311,7 @@ class WorkerProcess:
             worker.after(0.0001, worker.take, message)
 
     def hear(self, message: Any) -> None:
-        self._later(self._on_hello if isinstance(message, Hello) else self._on_reports, message)
+        self._later(self._on_hello if isinstance(message, WorkerHello) else self._on_reports, message)
 
     def ended(self, status: int) -> None:
         self._later(self._on_end, status)
@@ -351,7 +351,7 @@ class SimulatedEvidence:
             await asyncio.sleep(0.01)
         return await asyncio.get_running_loop().run_in_executor(None, self._weigh, record)
 
-    def _weigh(self, record: LifeRecord) -> Evidence:
+    def _weigh(self, record: IncarnationRecord) -> Evidence:
         if record.manifest is None:
             return Evidence(False, (), "the manifest is missing")
 

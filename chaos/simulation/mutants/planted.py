@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
 from oncekeeper.chaos.simulation.world import LONG_PAUSE
-from oncekeeper.dedup.keyed import KeyGeneration
+from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.log.tables import delays as delay_table
@@ -33,7 +33,7 @@ from oncekeeper.node.node import Node
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.pools.pools import WorkerPools
-from oncekeeper.node.recovery.restored import Recovery
+from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.raft.consensus.election import Elections
@@ -47,7 +47,7 @@ from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
 from oncekeeper.submits.owned import OwnedTasks
-from oncekeeper.worker import owning
+from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
 
 
@@ -238,7 +238,7 @@ PLANTS = (
     Plant(
         "submitted-is-forgotten",
         "a task counts as executed, and what its handler submitted is not stored",
-        edit(owning, "_store", "owned.store()", "pass"),
+        edit(attempt_runner, "_store", "owned.store()", "pass"),
         {"links": True},
     ),
     # --- one for each kind of run, and of aimed fault -------------------------------------------------------------
@@ -431,7 +431,7 @@ PLANTS = (
         "a node testifies about its last session from the work journals of an earlier process",
         several(
             functools.partial(replaced, testimony, "lives", _newest_before),
-            edit(testimony.Testifying, "speak", "lives(provable, known)", "lives(provable, kept)"),
+            edit(testimony.Testifier, "speak", "lives(provable, known)", "lives(provable, kept)"),
         ),
         {"fault": "workers hang"},
     ),

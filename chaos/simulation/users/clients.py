@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 import msgspec
 
-from oncekeeper.chaos.invariants.task_life import State
-from oncekeeper.chaos.simulation.machines.loop import Clock, ProcessLoop
+from oncekeeper.chaos.invariants.task_life import LifeStage
+from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, SimulatedClock
 from oncekeeper.chaos.simulation.workload import POLICY
-from oncekeeper.chaos.simulation.world import EPOCH_MS, LONG_PAUSE, NodeLife, World
+from oncekeeper.chaos.simulation.world import EPOCH_MS, LONG_PAUSE, NodeIncarnation, World
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
@@ -46,9 +46,9 @@ class Unreached(Exception):
         self.ended = ended or surely_not
 
 
-class Person(Protocol):
-    """A client with a purpose of its own: chaos/simulation/users/schedulers.py,
-    chaos/simulation/users/reschedulers.py."""
+class SimulatedUser(Protocol):
+    """A client with a purpose of its own: chaos/simulation/users/planner.py,
+    chaos/simulation/users/postponer.py."""
 
     @property
     def quiet(self) -> bool:
@@ -68,7 +68,7 @@ class Clients:
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = world.random
-        clock = Clock(world.scheduler, 1.0, EPOCH_MS)
+        clock = SimulatedClock(world.scheduler, 1.0, EPOCH_MS)
         self.loop = ProcessLoop(world.scheduler, clock, 2, "client", world.judge.callback_raised)
         # Use only short tasks in this case. A task that runs for seconds would stop its partition's position for
         # longer than the ledger remembers tasks.
@@ -76,7 +76,7 @@ class Clients:
         self._may_pause_late = False
         self.busy = 0
         self._keys = 0
-        self.people: list[Person] = []
+        self.people: list[SimulatedUser] = []
 
     @property
     def quiet(self) -> bool:
@@ -95,10 +95,10 @@ class Clients:
     def _begin(self, number: int) -> None:
         self._run(self._client(number))
 
-    def _begin_person(self, person: Person) -> None:
+    def _begin_person(self, person: SimulatedUser) -> None:
         self._run(self._person(person))
 
-    async def _person(self, person: Person) -> None:
+    async def _person(self, person: SimulatedUser) -> None:
         await person.work()
         await person.end()
         self.busy -= 1
@@ -145,7 +145,10 @@ class Clients:
             raise
 
     def _serve(
-        self, process: NodeLife, act: Callable[[LocalNodeApi], Awaitable[Any]], answer: asyncio.Future[Any]
+        self,
+        process: NodeIncarnation,
+        act: Callable[[LocalNodeApi], Awaitable[Any]],
+        answer: asyncio.Future[Any],
     ) -> None:
         service = process.service
         assert service is not None
@@ -262,7 +265,7 @@ class Clients:
             await asyncio.sleep(0.1)  # the write failed, or its outcome is unknown: write the same ids again
         judge.reached.add("unknown submit")
 
-    def _some(self, state: State | None = None) -> TaskId | None:
+    def _some(self, state: LifeStage | None = None) -> TaskId | None:
         judge = self.world.judge
         known = [
             each
@@ -289,11 +292,11 @@ class Clients:
         judge.note("client", "CANCELLED", task_id)
         judge.reached.add("cancel")
         life = judge.lives.get(task_id)
-        if life is not None and life.state is State.CANCELLED:
+        if life is not None and life.state is LifeStage.CANCELLED:
             judge.cancelled.add(task_id)
 
     async def _revive(self) -> None:
-        task_id = self._some(State.DEAD if self.random.random() < 0.7 else State.CANCELLED)
+        task_id = self._some(LifeStage.DEAD if self.random.random() < 0.7 else LifeStage.CANCELLED)
         if task_id is None or self.world.judge.expected_starts.waits_for_long(task_id):
             return  # do not retry a cancelled task that is due in an hour, because it would not end in this run
         await self.revive(task_id)
@@ -381,7 +384,7 @@ class Clients:
             verdict, life = self.looked_at(task_id), world.judge.lives[task_id]
             for _ in range(30):
                 await asyncio.sleep(0.1)
-                if life.fence != fence and life.state is State.SUSPECT:
+                if life.fence != fence and life.state is LifeStage.SUSPECT:
                     world.judge.reached.add("ruling on a claim of before")
                     break
                 if world.scheduler.now > world.healed_s:

@@ -37,7 +37,14 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import boot_ns
 from oncekeeper.log.delay_port import Delayed, FetchedRows, LogPosition
 from oncekeeper.log.kafka.admin import Admin
-from oncekeeper.log.kafka.delay_index import END, Change, DelayIndex, IndexDamaged, IndexReads, IndexUnusable
+from oncekeeper.log.kafka.delay_index import (
+    END,
+    DelayChange,
+    DelayIndex,
+    IndexDamaged,
+    IndexReads,
+    IndexUnusable,
+)
 from oncekeeper.log.kafka.delay_records import change_of
 from oncekeeper.log.kafka.marks import RecordMark, epoch_of, mark_of
 from oncekeeper.log.kafka.names import KafkaAddress, Names
@@ -63,7 +70,7 @@ def now_ms() -> int:
 
 
 @define(eq=False, slots=False)
-class Follower:
+class DelayFollower:
     """Keeps the index up to date, in a thread of its own. Other threads may call the public methods; those with
     ``_`` are only for that thread."""
 
@@ -311,17 +318,17 @@ class Follower:
         if others:
             self.on_change(frozenset(others))
 
-    def _apply(self, found: Mapping[int, tuple[Sequence[Change], int]], seen_ms: int = 0) -> None:
+    def _apply(self, found: Mapping[int, tuple[Sequence[DelayChange], int]], seen_ms: int = 0) -> None:
         assert self._index is not None
         self._index.apply(found, seen_ms, self._epochs, self._marks)
         with self._turn:
             self._positions |= {source: at for source, (_, at) in found.items()}
             self._turn.notify_all()
 
-    def _sort(self, records: Sequence[Message]) -> tuple[dict[int, tuple[list[Change], int]], set[int]]:
+    def _sort(self, records: Sequence[Message]) -> tuple[dict[int, tuple[list[DelayChange], int]], set[int]]:
         """Returns for each source its changes and the offset after them; and the partitions for which another
         process put or moved tasks."""
-        found: dict[int, tuple[list[Change], int]] = {}
+        found: dict[int, tuple[list[DelayChange], int]] = {}
         others: set[int] = set()
         newest: dict[int, Message] = {}
         for record in records:
@@ -363,10 +370,10 @@ class FollowedReads:
     """Reads the index of a follower, as DelayReads. For one thread. Never waits for the broker.
 
     ``due``, ``fetch`` and ``standing`` decide what runs. So they raise LogUnusable if the index is not up to date
-    (``Follower.expect_current``).
+    (``DelayFollower.expect_current``).
     """
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: DelayFollower) -> None:
         self._follower = follower
         self._file: IndexReads | None = None
         self._life = 0

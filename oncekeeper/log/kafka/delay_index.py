@@ -105,7 +105,7 @@ class IndexDamaged(IndexUnusable):
     """The content of the file is wrong. Call ``reset``, and read the source from its beginning."""
 
 
-class Change(msgspec.Struct, frozen=True, gc=False):
+class DelayChange(msgspec.Struct, frozen=True, gc=False):
     """A record of the source: a task waits (PUT), waits for another time (MOVE), or waits no longer (END).
 
     PUT does not change a task that waits already. Tasks that were put or moved together have the same ``head``,
@@ -271,7 +271,7 @@ class DelayIndex(IndexFile):
 
     def apply(
         self,
-        found: Mapping[int, tuple[Sequence[Change], int]],
+        found: Mapping[int, tuple[Sequence[DelayChange], int]],
         seen_ms: int = 0,
         epochs: Mapping[int, int] = MappingProxyType({}),
         marks: Mapping[int, RecordMark] = MappingProxyType({}),
@@ -311,7 +311,7 @@ class DelayIndex(IndexFile):
 
 
 def _apply(
-    database: sqlite3.Connection, slots: dict[int, int], kind: str, changes: list[Change], now_ms: int
+    database: sqlite3.Connection, slots: dict[int, int], kind: str, changes: list[DelayChange], now_ms: int
 ) -> None:
     """Applies changes of the same kind, in order."""
     at = {
@@ -340,7 +340,7 @@ def _apply(
     )
 
 
-def _gather(placed: Sequence[tuple[tuple[int, int], Change]]) -> list[Row]:
+def _gather(placed: Sequence[tuple[tuple[int, int], DelayChange]]) -> list[Row]:
     """Joins neighbours with the same head and due time to rows of the table ``delayed``. ``placed`` must be
     sorted."""
     rows: list[Row] = []
@@ -374,7 +374,7 @@ def _id_hash(task_id: TaskId) -> int:
     return task_id if isinstance(task_id, int) else int.from_bytes(task_id[:8], "big", signed=True)
 
 
-def _crc(change: Change) -> int:
+def _crc(change: DelayChange) -> int:
     return _checksum(change.id, change.way, change.message)
 
 

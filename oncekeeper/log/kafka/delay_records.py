@@ -25,7 +25,7 @@ from confluent_kafka import Message
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.delay_port import WAYS
-from oncekeeper.log.kafka.delay_index import END, MOVE, PUT, Change
+from oncekeeper.log.kafka.delay_index import END, MOVE, PUT, DelayChange
 from oncekeeper.log.kafka.records import messages
 from oncekeeper.message.envelope import TaskBatch
 
@@ -74,20 +74,20 @@ def _key(task_id: TaskId, partition: int, offset: int) -> bytes:
     return f"{id_text(task_id)}/{partition}/{offset}".encode()
 
 
-def change_of(record: Message) -> tuple[Change, str]:
+def change_of(record: Message) -> tuple[DelayChange, str]:
     """Decodes a record. Returns the change, and the name of the process that wrote it. Raises ValueError for other
     records."""
     key, value = record.key(), record.value()
     text, partition, offset = (key or b"").decode().split("/")
     task_id, number, at = parse_id(text), int(partition), int(offset)
     if value is None:
-        return Change(END, number, at, task_id), ""
+        return DelayChange(END, number, at, task_id), ""
     headers: Any = record.headers()
     for name, said in headers or ():
         if name == HEADER:
             kind, due_ms, way, head, by = said.split(b" ")
             if kind not in _KINDS or way not in _WAYS:
                 break
-            change = Change(_KINDS[kind], number, at, task_id, int(due_ms), _WAYS[way], int(head), value)
+            change = DelayChange(_KINDS[kind], number, at, task_id, int(due_ms), _WAYS[way], int(head), value)
             return change, by.decode()
     raise ValueError(f"its header {HEADER!r} is missing, or is none of ours")

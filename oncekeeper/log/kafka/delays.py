@@ -24,10 +24,10 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition, enqueued, fetch_page, gathered
 from oncekeeper.log.kafka.admin import Admin
-from oncekeeper.log.kafka.delay_follower import FollowedReads, Follower
+from oncekeeper.log.kafka.delay_follower import DelayFollower, FollowedReads
 from oncekeeper.log.kafka.delay_index import MOVE, PUT
 from oncekeeper.log.kafka.delay_records import ended, waiting
-from oncekeeper.log.kafka.producer import Sender
+from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import Topic
 from oncekeeper.log.port import Appended, Fetched, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
@@ -47,7 +47,7 @@ class KafkaDelays(FollowedReads):
     """The DelayStore on Kafka. Only one thread at a time may use it."""
 
     def __init__(
-        self, log: QueueAppender, admin: Admin, topic: Topic, sender: Sender, follower: Follower
+        self, log: QueueAppender, admin: Admin, topic: Topic, sender: Sender, follower: DelayFollower
     ) -> None:
         super().__init__(follower)
         self._log = log

@@ -11,8 +11,8 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
-from oncekeeper.log.kafka.producer import Sender
 from oncekeeper.log.kafka.reader import Passed, Reader
+from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import Topic
 
 _KEY = b"generation/"

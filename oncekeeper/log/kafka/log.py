@@ -29,14 +29,14 @@ from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.kafka.admin import Admin, Place
-from oncekeeper.log.kafka.delay_follower import Follower
+from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
 from oncekeeper.log.kafka.names import KafkaAddress, Names, parse_url
 from oncekeeper.log.kafka.parked import ParkedTopics
-from oncekeeper.log.kafka.producer import SEND_TIMEOUT_MS, PartitionRecords, Sender
 from oncekeeper.log.kafka.reader import Passed, Reader
 from oncekeeper.log.kafka.records import items, messages
+from oncekeeper.log.kafka.sender import SEND_TIMEOUT_MS, PartitionRecords, Sender
 from oncekeeper.log.kafka.settings import KafkaSettings
 from oncekeeper.log.kafka.sizes import (
     AGAIN_BYTES,
@@ -153,7 +153,7 @@ class KafkaLog:
         if self.delays is not None:
             self.delays.close()
 
-    def keep_delayed(self, follower: Follower) -> KafkaDelays:
+    def keep_delayed(self, follower: DelayFollower) -> KafkaDelays:
         """Adds the store of delayed tasks to this log. It uses the index that ``follower`` keeps up to date for the
         whole process."""
         # Use another sender, because the topic of delayed tasks allows larger messages than those of the queues.

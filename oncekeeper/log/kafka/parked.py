@@ -29,8 +29,8 @@ from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.marks import RecordMark, mark_of
-from oncekeeper.log.kafka.producer import Sender
 from oncekeeper.log.kafka.reader import Passed, Reader
+from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import Topic, index_is_too_old
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask, Unsent
 from oncekeeper.log.sealed_parking import open_parked, seal_parked, show_parked

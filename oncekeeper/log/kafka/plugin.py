@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.admin import Admin, Forbidden
 from oncekeeper.log.kafka.consumer import NEW, NO_NEW_GROUPS
-from oncekeeper.log.kafka.delay_follower import Follower
+from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.group import Group
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import Names, parse_url
@@ -59,7 +59,7 @@ class KafkaPlugin:
             _check_group(log)
         return log
 
-    def delays(self, place: LogAddress) -> Follower | None:
+    def delays(self, place: LogAddress) -> DelayFollower | None:
         """Returns the follower that keeps the index of delayed tasks. It is not started yet. None without a
         directory for the index."""
         if place.index_dir is None:
@@ -68,7 +68,7 @@ class KafkaPlugin:
         address = parse_url(place.url)
         file = place.index_dir / "delays.db"
         names = Names(address.prefix)
-        return Follower(address, _settings(place), names, place.cluster_id, file, ring_of(place))
+        return DelayFollower(address, _settings(place), names, place.cluster_id, file, ring_of(place))
 
     def group(self, place: LogAddress) -> Group:
         address = parse_url(place.url)

@@ -18,8 +18,8 @@ from confluent_kafka import Message
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.admin import Admin, Collides
 from oncekeeper.log.kafka.names import PARTITIONS_MAX, QUEUE_DEFAULT, Names
-from oncekeeper.log.kafka.producer import Sender
 from oncekeeper.log.kafka.reader import Reader
+from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import (
     Demands,
     Topic,

@@ -8,7 +8,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from oncekeeper.cli.connection import Api
+from oncekeeper.cli.api import Api
 from oncekeeper.cli.machines import invite
 from oncekeeper.cli.members import add_to_list
 from oncekeeper.cli.output import CliError

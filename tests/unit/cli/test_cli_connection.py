@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from oncekeeper.cli import connection
-from oncekeeper.cli.connection import Api
+from oncekeeper.cli import api as api_module
+from oncekeeper.cli.api import Api
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.config import Address
 
@@ -53,7 +53,7 @@ def node() -> Iterator[Node]:
 
 @pytest.fixture
 def api(node: Node, monkeypatch: pytest.MonkeyPatch) -> Api:
-    monkeypatch.setattr(connection, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(api_module, "TIMEOUT_S", 0.2)
     return Api([Address("127.0.0.1", node.server_address[1])], "token", "a cluster")
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from oncekeeper.console.access import LINK_S, SESSION, SESSION_S, Door, Person, Seal, Signer
 from oncekeeper.console.aside import Aside
-from oncekeeper.console.nodes import Answer
+from oncekeeper.console.node_client import Answer
 from oncekeeper.console.store import Store
 from oncekeeper.console.watcher import Watcher
 from oncekeeper.node.operations.needs import (
@@ -19,7 +19,7 @@ from oncekeeper.node.operations.needs import (
     NodeSummary,
     Queue,
     Status,
-    Suspect,
+    SuspectSummary,
     name_of,
     needs,
 )
@@ -131,7 +131,7 @@ def test_needs_are_sorted_by_the_harm_that_they_can_do() -> None:
             ),
             unreachable=("n3",),
         ),
-        [Suspect("k1", 900, held=True, handler="letters.ring"), Suspect("k2", 5, held=False)],
+        [SuspectSummary("k1", 900, held=True, handler="letters.ring"), SuspectSummary("k2", 5, held=False)],
         [KnownCause("v1:aa", "refused by <address>", ("shop.charge",), 12, "2026-12-17T14:00:00Z")],
         [Queue("mail", paused=True, by="ann", since_ms_ago=60_000)],
     )

@@ -9,7 +9,7 @@ import zlib
 
 import pytest
 
-from oncekeeper.dedup import keyed
+from oncekeeper.dedup import key_generation
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.ranges import CONTAINER_IDS
@@ -122,7 +122,7 @@ def test_crafted_keys_with_one_prefix_spread_over_the_buckets() -> None:
     executed.add(Ids((), crafted), 0)
     executed.add(Ids((), suffixed), 0)
     sizes = [len(bucket) // 16 for bucket in executed._generations[0]._buckets]
-    assert max(sizes) < 4 * keyed._FILL
+    assert max(sizes) < 4 * key_generation._FILL
     assert executed.spans(Ids((), crafted + suffixed)) == [(80_000, True)]
 
 

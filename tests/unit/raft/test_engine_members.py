@@ -10,7 +10,7 @@ from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.raft.consensus.base import EngineCorrupt, Limits
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.membership import Memberships
-from oncekeeper.raft.members import GET_VOTE, Change, Member, Members, encode_change
+from oncekeeper.raft.members import GET_VOTE, Member, Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS, AppendEntries, Message, PreVoteRequest, ProposeRefused, Vote
 from tests.support.member_storm import TwoTruths, Witness, storm, storm_with_lost_journals
 from tests.support.raft_net import MemoryJournal, Net
@@ -20,7 +20,7 @@ def change(net: Net, by: str, new: Members, after: int | None = None) -> object:
     """Proposes a list of members. Returns True if it came into force, and None if the leader refused it."""
     node = net[by]
     index = node.engine.members[0] if after is None else after
-    sequence = node.propose(encode_change(Change(index, new)), MEMBERS)
+    sequence = node.propose(encode_change(MembersChange(index, new)), MEMBERS)
     net.run(5, lambda: sequence in node.results)
     return node.results[sequence]
 
@@ -102,11 +102,11 @@ def test_a_second_change_waits_for_the_first():
     first, second, *_ = [name for name in net.voters if name != leader]
     engine = net[leader].engine
     net.isolate(leader)
-    net[leader].propose(encode_change(Change(0, engine.members[1].without(first))), MEMBERS)
+    net[leader].propose(encode_change(MembersChange(0, engine.members[1].without(first))), MEMBERS)
     net.settle()
     index, members = engine.members
     assert first in members.removed
-    net[leader].propose(encode_change(Change(index, members.without(second))), MEMBERS)
+    net[leader].propose(encode_change(MembersChange(index, members.without(second))), MEMBERS)
     net.settle()
     assert engine.members == (index, members)
 
@@ -116,7 +116,7 @@ def test_a_list_that_no_majority_stored_is_taken_back():
     leader = net.elect()
     gone = next(name for name in net.voters if name != leader)
     net.isolate(leader)
-    net[leader].propose(encode_change(Change(0, net[leader].engine.members[1].without(gone))), MEMBERS)
+    net[leader].propose(encode_change(MembersChange(0, net[leader].engine.members[1].without(gone))), MEMBERS)
     net.settle()
     assert gone not in voting(net, leader)
     net.run(3, lambda: net.leaders() and net.leaders() != [leader])
@@ -187,7 +187,7 @@ def test_a_new_voter_that_does_not_know_it_yet_votes_if_the_others_need_it():
     net.alter = lambda source, target, message: [] if target in ("n3", "n4") else [message]
     sequence = net["n1"].propose(
         encode_change(
-            Change(net["n1"].engine.members[0], net["n1"].engine.members[1].with_member(Member("n4")))
+            MembersChange(net["n1"].engine.members[0], net["n1"].engine.members[1].with_member(Member("n4")))
         ),
         MEMBERS,
     )
@@ -283,7 +283,7 @@ def test_a_deposed_leader_that_wants_to_remove_a_voter_finds_no_majority_in_one_
     net = Net()
     led_by(net, "n1")
     net.isolate("n1")
-    net["n1"].propose(encode_change(Change(0, net["n1"].engine.members[1].without("n3"))), MEMBERS)
+    net["n1"].propose(encode_change(MembersChange(0, net["n1"].engine.members[1].without("n3"))), MEMBERS)
     net.run(0.9, lambda: len(net.leaders()) == 2)
     net.propose(net.leaders()[1], b"kept")
     lose_journal(net, "n2")
@@ -310,7 +310,7 @@ def two_leaders_that_change_one_voter_each(net: Net) -> None:
         net.disconnect("n5", name)
     net["n1"].propose(
         encode_change(
-            Change(net["n1"].engine.members[0], net["n1"].engine.members[1].with_member(Member("n5")))
+            MembersChange(net["n1"].engine.members[0], net["n1"].engine.members[1].with_member(Member("n5")))
         ),
         MEMBERS,
     )
@@ -323,7 +323,7 @@ def two_leaders_that_change_one_voter_each(net: Net) -> None:
     net.run(5, lambda: set(net.leaders()) & {"n2", "n3"})
     (second,) = set(net.leaders()) & {"n2", "n3"}
     index, members = net[second].engine.members
-    net[second].propose(encode_change(Change(index, members.without("n1"))), MEMBERS)
+    net[second].propose(encode_change(MembersChange(index, members.without("n1"))), MEMBERS)
     net.run(0.2)
     witness.watch(net)
     net.crash("n2")

@@ -9,7 +9,7 @@ import pytest
 
 from oncekeeper.chaos.simulation.machines.files import PowerLost, SimulatedFiles
 from oncekeeper.raft.storage.journal import RaftJournal, quarantine
-from oncekeeper.raft.storage.snapshot_file import (
+from oncekeeper.raft.storage.snapshot_store import (
     Snapshot,
     SnapshotDamaged,
     SnapshotGap,

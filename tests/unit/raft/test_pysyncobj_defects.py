@@ -27,7 +27,7 @@ from oncekeeper.raft.messages import (
     command,
 )
 from oncekeeper.raft.proposals import Applied, ProposalRefused, Proposals, Unknown
-from oncekeeper.raft.storage.snapshot_file import Snapshot
+from oncekeeper.raft.storage.snapshot_store import Snapshot
 from tests.support.raft_net import MemoryJournal, Net
 
 

@@ -150,7 +150,7 @@ def test_what_a_forked_child_returns_is_not_the_result(
     cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker ends the child when the handler has returned there. The parent returns the result."""
-    monkeypatch.setattr("oncekeeper.worker.owning.forked", [1])
+    monkeypatch.setattr("oncekeeper.worker.attempt_runner.forked", [1])
     picked, paid = pick.submit("hat"), charge.submit(1)
     settle_all.options(after=[picked, paid]).submit()
     cluster.run_until_idle()

@@ -16,7 +16,7 @@ from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, Revive
-from tests.support.coordinated import PARTITIONS, FakeNode, Rescheduler, World, handler
+from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
 
 DAY_MS = 86_400_000
 
@@ -86,7 +86,7 @@ def test_the_same_submit_again_does_not_undo_a_reschedule() -> None:
     due_ms = world.wall_ms + DAY_MS
     task = submit(world, "a", due_ms=due_ms)
     work(world)
-    assert Rescheduler(world).reschedule(task, due_ms + DAY_MS) == Rescheduled()
+    assert RescheduleCaller(world).reschedule(task, due_ms + DAY_MS) == Rescheduled()
     submit(world, "a", due_ms=due_ms)
     work(world)
     work(world, DAY_MS)
@@ -118,7 +118,7 @@ def test_a_reschedule_waits_for_the_copy_of_a_retried_task_and_moves_it_too() ->
     world.propose((Cancel(ids_of([task]), "test"), Revive(ids_of([task]), "test")))
     looks = 0
 
-    class WithSlowLeader(Rescheduler):
+    class WithSlowLeader(RescheduleCaller):
         async def with_log(self, work: Any) -> Any:
             nonlocal looks
             looks += 1

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.node.history.history_file import _ATTEMPT, _SCHEMA, HistoryFile, HistoryUnusable
 from oncekeeper.node.history.model import (
     Attempt,
     CauseHour,
@@ -19,8 +20,7 @@ from oncekeeper.node.history.model import (
     TaskFilter,
     recorded,
 )
-from oncekeeper.node.history.sqlite import _ATTEMPT, _SCHEMA, HistoryFile, HistoryUnusable
-from oncekeeper.node.history.store import HistoryStore, RecordsLimits
+from oncekeeper.node.history.store import HistoryLimits, HistoryStore
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,
@@ -101,7 +101,7 @@ def test_a_file_that_cannot_be_written_keeps_every_row_and_says_so(
         write(self, *rows)  # type: ignore[arg-type]
 
     monkeypatch.setattr(HistoryFile, "write", write_unless_full)
-    limits = RecordsLimits(rows_max=3)
+    limits = HistoryLimits(rows_max=3)
     records = HistoryStore(tmp_path / "history.db", limits, clock_ms=lambda: 10_000, on_change=told.release)
     assert records.add_attempts([attempt(run(1))])
     assert told.acquire(timeout=10)
@@ -136,7 +136,7 @@ def test_old_rows_are_forgotten_with_their_places(tmp_path: Path) -> None:
 
 
 def test_old_rows_wait_for_their_copy_in_postgresql(tmp_path: Path) -> None:
-    records = HistoryStore(tmp_path / "history.db", RecordsLimits(keep_ms=0), clock_ms=lambda: 100_000)
+    records = HistoryStore(tmp_path / "history.db", HistoryLimits(keep_ms=0), clock_ms=lambda: 100_000)
     records.copied = 1
     records.add_attempts([attempt(run(1)), attempt(run(2))])
     assert records.close() == 0

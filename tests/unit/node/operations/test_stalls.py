@@ -23,13 +23,13 @@ from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
-from tests.support.coordinated import Rescheduler, World, handler
+from tests.support.coordinated import RescheduleCaller, World, handler
 
 STALL_MS = 3_000
 NEVER_SUBMITTED = Ids((), (b"k" * 16,))
 
 
-class Watched(Rescheduler):
+class Watched(RescheduleCaller):
     """One node whose workers get tasks, and end none unless they are told to."""
 
     def __init__(self) -> None:

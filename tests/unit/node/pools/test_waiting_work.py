@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Any, cast
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.pools.waiting_work import Lane
+from oncekeeper.node.pools.waiting_work import WaitingWork
 from oncekeeper.worker.messages import HandlerInfo, Mode, Work
 
 INFO = cast(HandlerInfo, cast(Any, None))
@@ -18,12 +18,12 @@ def work(number: int, handler: str, queue: str = "default", weight: int = 1, tas
     return Work(number, Mode.RUN, handler, ids, 1, 1, 0, (b"{}",) * tasks, queue=queue, weight=weight)
 
 
-def taken(lane: Lane, count: int) -> list[str]:
+def taken(lane: WaitingWork, count: int) -> list[str]:
     return [lane.pop(task_us=1_000).handler for _ in range(count)]
 
 
 def test_a_task_does_not_wait_for_all_work_of_a_busy_handler() -> None:
-    lane = Lane("io", needs_lease=True)
+    lane = WaitingWork("io", needs_lease=True)
     for number in range(1, 50):
         lane.put(work(number, "busy"), INFO)
     assert taken(lane, 3) == ["busy"] * 3
@@ -32,7 +32,7 @@ def test_a_task_does_not_wait_for_all_work_of_a_busy_handler() -> None:
 
 
 def test_a_handler_in_two_queues_has_two_lines_and_they_share_by_weight() -> None:
-    lane = Lane("io", needs_lease=True)
+    lane = WaitingWork("io", needs_lease=True)
     for number in range(1, 101):
         lane.put(work(2 * number, "h", "heavy", weight=3), INFO)
         lane.put(work(2 * number + 1, "h", "light"), INFO)
@@ -40,7 +40,7 @@ def test_a_handler_in_two_queues_has_two_lines_and_they_share_by_weight() -> Non
 
 
 def test_each_line_keeps_its_order_and_nothing_is_lost() -> None:
-    lane = Lane("io", needs_lease=True)
+    lane = WaitingWork("io", needs_lease=True)
     for number in range(1, 31):
         lane.put(work(number, f"h{number % 3}"), INFO)
     assert lane.remove(100 * 7 + 3) is not None

@@ -29,8 +29,8 @@ from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.history.model import Finished, HistoryAway
-from oncekeeper.node.recovery import restored as recovering
-from oncekeeper.node.recovery.restored import IDS_A_SECOND, LEAPS, Recovery
+from oncekeeper.node.recovery import recovery as recovering
+from oncekeeper.node.recovery.recovery import IDS_A_SECOND, LEAPS, Recovery
 from oncekeeper.node.session.generation import progress_of
 from oncekeeper.node.system import real_parts
 from oncekeeper.raft.ledger.codec import encode_proposal

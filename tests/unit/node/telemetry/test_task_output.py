@@ -8,17 +8,17 @@ import pytest
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.encryption.keyring import keys_in
-from oncekeeper.node.history import sqlite
+from oncekeeper.node.history import history_file
 from oncekeeper.node.history.model import Attempt, Ending, OutputLine, TaskOutput
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.telemetry import task_output
 from oncekeeper.node.telemetry.task_output import TaskOutputs
-from oncekeeper.worker.output import Line
+from oncekeeper.worker.output import PrintedLine
 from tests.support.key_files import ONE, TWO, key_ring
 
 
-def line(text: str, task: int = 7, fence: int = 3) -> Line:
-    return Line(text, str(task), "shop.charge", 1, fence=fence)
+def line(text: str, task: int = 7, fence: int = 3) -> PrintedLine:
+    return PrintedLine(text, str(task), "shop.charge", 1, fence=fence)
 
 
 def ended(ending: Ending, *tasks: int, fence: int = 3) -> Attempt:
@@ -69,8 +69,8 @@ def test_the_oldest_lines_make_room_for_newer_ones(monkeypatch: pytest.MonkeyPat
 
 
 def test_the_history_keeps_only_so_many_outputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite, "OUTPUTS_KEPT", 2)
-    file = sqlite.HistoryFile(tmp_path / "history.db")
+    monkeypatch.setattr(history_file, "OUTPUTS_KEPT", 2)
+    file = history_file.HistoryFile(tmp_path / "history.db")
     hello = (OutputLine(1, 20, "hello"),)  # printed before the attempt ended
     outputs = [TaskOutput(str(n), 3, 1, 3, hello) for n in (1, 2, 3)]
     file.write([(1, ended(Ending.RETRY, 1))], [], outputs)
@@ -99,12 +99,12 @@ def test_outputs_are_in_the_history_after_a_restart_and_are_pruned_with_it(tmp_p
 def test_what_tasks_print_is_encrypted_in_the_history_and_needs_its_key(tmp_path: Path) -> None:
     output = TaskOutput("7", 3, 1, 5, (OutputLine(5, 20, "card 4242", exception="ValueError: 4242"),))
     ring = key_ring(tmp_path / "one", ONE)
-    file = sqlite.HistoryFile(tmp_path / "history.db", ring)
+    file = history_file.HistoryFile(tmp_path / "history.db", ring)
     file.write([], [], [output])
     assert file.outputs("7") == [output]
     assert keys_in(file.heads()) == set(ring.ids)
     file.close()
     assert b"4242" not in (tmp_path / "history.db").read_bytes()
-    file = sqlite.HistoryFile(tmp_path / "history.db", key_ring(tmp_path / "two", TWO))
+    file = history_file.HistoryFile(tmp_path / "history.db", key_ring(tmp_path / "two", TWO))
     assert "add it there" in texts(file.outputs("7"))[0]
     file.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.connection.http import ApiClient
+from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.errors import Refused
 from tests.support.cli_server import serving
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from oncekeeper import App, ApplicationError, InvalidTask, UnencodableResult
-from oncekeeper.conversion.arguments import Arguments
+from oncekeeper.conversion.signature import Arguments
 from oncekeeper.handlers import RESULT_BYTES_MAX
 from oncekeeper.message.envelope import BODY_BYTES_MAX
 from oncekeeper.submits.options import checked

@@ -11,7 +11,7 @@ from pydantic.dataclasses import dataclass
 
 from oncekeeper import App, InvalidHandler, InvalidTask
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.conversion.arguments import Signature
+from oncekeeper.conversion.signature import Signature
 
 
 class Line(BaseModel):

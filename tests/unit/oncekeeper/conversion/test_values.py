@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel, field_validator
 
 from oncekeeper import App, InvalidTask, UnencodableResult
-from oncekeeper.conversion.arguments import Signature
+from oncekeeper.conversion.signature import Signature
 from tests.support.drawn_calls import Event, Line, Paid, Price
 
 WHEN = datetime(2026, 1, 2, tzinfo=UTC)

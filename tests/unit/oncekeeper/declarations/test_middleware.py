@@ -11,7 +11,7 @@ import pytest
 
 from oncekeeper import AlreadyExecuted, App, CurrentTask, InvalidHandler, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.declarations.hooks import Around
+from oncekeeper.declarations.hooks import Hooks
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.worker.failures import short_trace
 from oncekeeper.worker.handlers import calls_of
@@ -126,7 +126,7 @@ def test_time_that_is_up_within_middleware_is_not_hidden() -> None:
         yield
         raise TimeIsUp
 
-    with pytest.raises(TimeIsUp), Around([late], TASK):
+    with pytest.raises(TimeIsUp), Hooks([late], TASK):
         pass
 
 
@@ -141,9 +141,9 @@ def test_middleware_needs_one_yield(caplog: pytest.LogCaptureFixture) -> None:
         yield
         yield
 
-    with pytest.raises(InvalidHandler, match="ended without a yield"), Around([none], TASK):
+    with pytest.raises(InvalidHandler, match="ended without a yield"), Hooks([none], TASK):
         pass
-    with Around([two], TASK):
+    with Hooks([two], TASK):
         pass
     assert "two has a second yield" in caplog.text
 

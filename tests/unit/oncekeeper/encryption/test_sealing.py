@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from oncekeeper.dedup.ids import ids_of
-from oncekeeper.encryption.aes_gcm import TEXTS_MAX, SealingRing
+from oncekeeper.encryption.aes_gcm import TEXTS_MAX, AesGcmRing
 from oncekeeper.encryption.key_source import Source, id_of_key, ring_text
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, is_sealed, key_of, readable_part
 from oncekeeper.errors import InvalidTask, LogUnusable
@@ -95,7 +95,7 @@ def test_a_program_that_was_idle_for_long_does_not_encrypt_with_a_key_that_was_d
     tmp_path: Path,
 ) -> None:
     now_s = 0.0
-    ring = SealingRing(Source("file", str(write_keys(tmp_path / "keys", ONE))), lambda: now_s)
+    ring = AesGcmRing(Source("file", str(write_keys(tmp_path / "keys", ONE))), lambda: now_s)
     write_keys(tmp_path / "keys", TWO)
     now_s = 3600.0
     assert key_of(ring.seal([(b"", b"")])[0]) == TWO_ID

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from oncekeeper import App
-from oncekeeper.conversion.arguments import Arguments
+from oncekeeper.conversion.signature import Arguments
 from oncekeeper.errors import ApplicationError, InvalidHandler, InvalidTask
 from oncekeeper.message.times import check_chosen, delay_ms, due_ms, time_chosen
 

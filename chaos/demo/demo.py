@@ -44,7 +44,7 @@ from oncekeeper.chaos.demo.account import (
 from oncekeeper.chaos.local_kafka.broker import Broker
 from oncekeeper.chaos.local_kafka.trial import EMBEDDED, KAFKA, Trial, trial_log
 from oncekeeper.chaos.strike_and_heal import signals_interrupt
-from oncekeeper.cli.connection import Api, connect_directory, quoted
+from oncekeeper.cli.api import Api, connect_directory, quoted
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.output import CliError, console
 from oncekeeper.cli.preparing import prepare
@@ -55,8 +55,8 @@ from oncekeeper.examples.traps import caught, set_trap
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.locks import signal_holder
 from oncekeeper.node.cluster.supervisor import start_supervisor
+from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.node.history.model import EventKind
-from oncekeeper.node.history.sqlite import HistoryFile
 
 APP = "oncekeeper.examples.shop:app"
 NODES = 3

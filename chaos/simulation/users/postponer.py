@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 
-from oncekeeper.chaos.invariants.task_life import TERMINAL, State
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.simulation.expected_starts import MOVED, REFUSED, UNKNOWN
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
@@ -70,7 +70,7 @@ class Postponer:
                 if await self._reschedule(task_id, self._now_ms() + 100) == NO_SUCH:
                     break
                 life = self.world.judge.lives.get(task_id)
-                if life is not None and life.state is State.SUSPECT:
+                if life is not None and life.state is LifeStage.SUSPECT:
                     # A clock that was an hour fast started the task, and its node was lost. Its row is due in an
                     # hour, and no node looks at it before. The refusal tells people to rule on the suspect.
                     await self.clients.rule(task_id, self.clients.looked_at(task_id), life.fence)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.links_suite import kill_a_handler_that_submits, kill_between_the_links
+from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_the_links
 from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url

@@ -21,7 +21,7 @@ class Answer(msgspec.Struct, frozen=True):
     is_second: bool = False  # an earlier request may have been carried out, too
 
 
-class Nodes:
+class NodeClient:
     def __init__(self, addresses: Sequence[str], token: str, tls: ssl.SSLContext | None) -> None:
         """``addresses``: HOST:PORT of each node. ``tls``: checks their certificates; None for plain HTTP."""
         self._addresses = list(addresses)

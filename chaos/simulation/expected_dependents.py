@@ -5,15 +5,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from oncekeeper.chaos.invariants.task_life import TERMINAL, Life, State
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch
 
 LINKS = 17
 
 
-class ExpectedLinks:
-    def __init__(self, lives: Mapping[TaskId, Life], reached: set[str]) -> None:
+class ExpectedDependents:
+    def __init__(self, lives: Mapping[TaskId, TaskLife], reached: set[str]) -> None:
         """``lives`` are those of all tasks; ``reached`` takes what happened at least once."""
         self._lives = lives
         self._reached = reached
@@ -59,7 +59,7 @@ class ExpectedLinks:
 
     def lost(self) -> list[TaskId]:
         """Returns the tasks that were executed, but not what their handlers had submitted."""
-        executed = [each for each, life in self._lives.items() if life.state is State.EXECUTED]
+        executed = [each for each, life in self._lives.items() if life.state is LifeStage.EXECUTED]
         missing = {owner for owner, _ in self._returned} - {self._owners[each][0] for each in self._exist}
         return [each for each in executed if each in missing]
 
@@ -72,10 +72,10 @@ class ExpectedLinks:
         before, if_fails = self._before.get(task_id, (Ids(), ""))
         for each in before:
             life = self._lives.get(each)
-            state = life.state if life is not None else State.NEW
+            state = life.state if life is not None else LifeStage.NEW
             # With "run" a failed task counts as well, also if a person has retried it since.
             may_fail = if_fails == "run" and (state in TERMINAL or each in self.revived)
-            if state is not State.EXECUTED and not may_fail:
+            if state is not LifeStage.EXECUTED and not may_fail:
                 return f"{id_text(task_id)} starts, and {id_text(each)} before it is {state.value}"
         if before:
             self._reached.add(f"dependent starts: {if_fails or 'wait'}")
@@ -84,7 +84,7 @@ class ExpectedLinks:
     def failed(self, task_id: TaskId) -> bool:
         """Whether the task will not start by itself, because one before it failed or is lost."""
         lives = [self._lives.get(each) for each in self._before[task_id][0]]
-        return any(life is None or life.state in (State.DEAD, State.CANCELLED) for life in lives)
+        return any(life is None or life.state in (LifeStage.DEAD, LifeStage.CANCELLED) for life in lives)
 
     def dependents(self) -> list[TaskId]:
         """Returns those that have not ended."""

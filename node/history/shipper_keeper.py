@@ -11,7 +11,7 @@ from asyncio.subprocess import PIPE, Process
 import msgspec
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.history.shipper import LAST_ROWS_S, ShipperConfig, State
+from oncekeeper.node.history.shipper import LAST_ROWS_S, ShipperConfig, ShipperState
 from oncekeeper.node.history.store import HistoryStore
 
 RESTART_S = 1.0
@@ -19,7 +19,7 @@ RESTART_S = 1.0
 _log = logging.getLogger("oncekeeper.records")
 
 
-class Shipping:
+class ShipperKeeper:
     def __init__(self, config: ShipperConfig, records: HistoryStore) -> None:
         self._config = config
         self._records = records
@@ -33,10 +33,14 @@ class Shipping:
         while True:
             try:
                 self._told(
-                    State(trouble=f"the process that copies the history ended with {await self._ship()}")
+                    ShipperState(
+                        trouble=f"the process that copies the history ended with {await self._ship()}"
+                    )
                 )
             except OSError as error:  # no memory, or too many processes
-                self._told(State(trouble=f"the process that copies the history cannot be started: {error}"))
+                self._told(
+                    ShipperState(trouble=f"the process that copies the history cannot be started: {error}")
+                )
             await asyncio.sleep(RESTART_S)
 
     async def _ship(self) -> int:
@@ -47,7 +51,7 @@ class Shipping:
         assert process.stdout is not None
         process.stdin.write(msgspec.json.encode(self._config) + b"\n")
         async for line in process.stdout:
-            self._told(msgspec.json.decode(line, type=State))
+            self._told(msgspec.json.decode(line, type=ShipperState))
         return await process.wait()
 
     async def finish(self) -> None:
@@ -62,7 +66,7 @@ class Shipping:
         process.kill()
         await process.wait()
 
-    def _told(self, state: State) -> None:
+    def _told(self, state: ShipperState) -> None:
         if state.trouble != self.trouble:
             if state.trouble:
                 _log.warning("%s; history waits in the node's file", state.trouble)

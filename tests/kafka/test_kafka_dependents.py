@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
+from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_the_links
 from tests.support.kafka_broker import delete_topics
-from tests.support.links_suite import kill_a_handler_that_submits, kill_between_the_links
 from tests.support.real_kafka import KafkaCluster
 
 

@@ -17,7 +17,7 @@ PATIENCE_S = 0.3
 them."""
 
 
-class Linker:
+class ChainSubmitter:
     quiet = True  # nothing that it did makes new tasks after its end
 
     def __init__(self, clients: Clients, seed: int) -> None:

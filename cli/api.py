@@ -12,8 +12,8 @@ from urllib.parse import quote, urlencode
 
 from oncekeeper.cli import digits
 from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError
+from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import find_cluster, tls_context
-from oncekeeper.connection.http import ApiClient, NoReply
 from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
 from oncekeeper.node.cluster.addresses import Address
 
