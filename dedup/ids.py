@@ -39,7 +39,7 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
     def __len__(self) -> int:
         if len(self.runs) == 1:  # the usual case, and this method is called for each task
             return self.runs[0][1] + len(self.keys)
-        return sum(count for _, count in self.runs) + len(self.keys)
+        return sum(count for _, count in self.runs) + len(self.keys) if self.runs else len(self.keys)
 
     def __iter__(self) -> Iterator[TaskId]:
         for start, count in self.runs:

@@ -20,7 +20,7 @@ class MemoryLog(EmbeddedLog):
         database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         make_tables(database, partitions, cluster_id="")
         super().__init__(database, Path(":memory:"), partitions, "", 0, clock_ms)
-        self._turn = 0
+        self._turns.turn = 0
 
     def close(self) -> None:
         """Does nothing, because the tasks would be lost. A test may close the log with a node, and read it then."""

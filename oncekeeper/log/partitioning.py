@@ -1,7 +1,7 @@
 """Divides batches into rows, and decides which partition gets which tasks (pure).
 
 Tasks with consecutive ids are spread over all partitions, so that one large submit gives work to every node. For
-keyed tasks the key decides. So two submits with the same key go to the same partition.
+keyed tasks the key decides. Single tasks that come in quick succession are the exception: see ``Turns``.
 """
 
 from __future__ import annotations
@@ -16,6 +16,11 @@ whole."""
 RUN_TASKS_MIN = 64
 """The least tasks in a row when a run of ids is spread. Smaller rows would cost more time than the other nodes
 save."""
+STAYS_A_SECOND = 24
+"""How often a second a busy handler's single tasks move on to the next partition, at least."""
+STAY_TASKS_MAX = 256
+LINES_MAX = 1024
+"""For so many handlers a writer remembers how busy they are."""
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:
@@ -41,6 +46,65 @@ def assign(batches: Sequence[TaskBatch], partitions: int, turn: int) -> Iterator
             for piece in _fitting(batch.part(at, size)):
                 yield turn % partitions, piece
                 turn += 1
+
+
+class _Line:
+    """How many single tasks of one handler and queue came lately, and where the next ones go."""
+
+    __slots__ = ("before", "count", "left", "partition", "second")
+
+    def __init__(self) -> None:
+        self.second = self.count = self.before = self.left = self.partition = 0
+
+
+class Turns:
+    """Chooses the partitions for one writer.
+
+    Single tasks take the partitions in turn. But those of a busy handler stay in one partition for a while: a
+    commit then changes fewer pages, and the node that reads them finds neighbours, which it handles as one batch.
+    A stay is a small part of what came in the last second, so that a burst of long tasks still reaches all nodes.
+
+    ``moves_keys``: whether tasks with keys may stay, too. That needs a log with an index of keys.
+    """
+
+    def __init__(self, partitions: int, turn: int, moves_keys: bool) -> None:
+        self.partitions = partitions
+        self.turn = turn
+        self._moves_keys = moves_keys
+        self._lines: dict[tuple[str, str], _Line] = {}
+
+    def rows(self, batches: Sequence[TaskBatch], now_ms: int) -> list[tuple[int, TaskBatch]]:
+        """Returns (partition, row) in order."""
+        rows: list[tuple[int, TaskBatch]] = []
+        for batch in batches:
+            is_single = len(batch.bodies) == 1 == len(batch.ids) and (self._moves_keys or not batch.ids.keys)
+            if is_single and (partition := self._stay(batch, now_ms // 1000)) is not None:
+                rows.append((partition, batch))
+                continue
+            rows += assign((batch,), self.partitions, self.turn)
+            if batch.ids.runs:
+                self.turn = (rows[-1][0] + 1) % self.partitions
+        return rows
+
+    def _stay(self, batch: TaskBatch, second: int) -> int | None:
+        """Counts a single task. Returns the partition in which its handler stays; None if that is not busy."""
+        line = self._lines.get((batch.queue, batch.handler))
+        if line is None:
+            if len(self._lines) >= LINES_MAX:
+                self._lines.clear()
+            line = self._lines[batch.queue, batch.handler] = _Line()
+            line.partition = self.turn
+        if second != line.second:
+            line.before = line.count if second == line.second + 1 else 0
+            line.second, line.count, line.left = second, 0, 0
+        line.count += 1
+        if not line.left:
+            line.left = min(STAY_TASKS_MAX, max(line.count, line.before) // STAYS_A_SECOND)
+            if not line.left:
+                return None
+            line.partition = (line.partition + 1) % self.partitions
+        line.left -= 1
+        return line.partition
 
 
 def _by_key(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]]:

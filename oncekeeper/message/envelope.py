@@ -219,6 +219,7 @@ _decode_header = msgspec.json.Decoder(_Header).decode
 # --- times and errors ---------------------------------------------------------------------------------------
 
 
+@lru_cache(maxsize=16)  # tasks that are stored together were often submitted in the same millisecond
 def time_text(epoch_ms: int) -> str | None:
     """Returns the time as ISO 8601 in UTC with milliseconds; None for 0, which means "not set"."""
     if epoch_ms == 0:

@@ -12,8 +12,9 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.log.generation import Generation, Progress, generations_of
+from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     Fetched,
@@ -164,6 +165,32 @@ def test_small_submits_take_turns_at_the_partitions(log: TaskLog) -> None:
     assert {log.append([run(n, 1)])[0].partition for n in range(1, 5)} == {0, 1, 2, 3}
 
 
+def test_a_burst_of_single_tasks_lies_in_runs_and_reaches_every_partition(log: TaskLog) -> None:
+    log.append([run(n, 1) for n in range(1, 401)])
+    found = [ids_in(rows) for rows in everything(log).values()]
+    assert sorted(number for numbers in found for number in numbers) == list(range(1, 401))
+    assert min(map(len, found)) > 60
+    assert sum(len(ids_of(numbers).runs) for numbers in found) < 120
+
+
+def test_submits_that_share_a_commit_each_get_their_own_outcome(log: TaskLog) -> None:
+    log.append([keyed("old")])
+    outcomes, grown = store_together(
+        log, [[run(1, 1)], [keyed("old", "a")], [run(5, 2), run(9, 1)], [keyed("a")]]
+    )
+    assert outcomes == ([0, 1, 0, 1] if isinstance(log, KeyedLog) else [0, None, 0, None])
+    places = {task_id: log.find(task_id) for task_id in (1, 5, 6, 9, keyed_id("default", "a"))}
+    assert all(places.values())
+    assert grown >= {each.partition for found in places.values() for each in found}
+
+
+def test_a_bad_submit_in_a_shared_commit_fails_alone(log: TaskLog) -> None:
+    no_body = msgspec.structs.replace(run(7, 2), bodies=(b"{}",))
+    outcomes, _ = store_together(log, [[run(1, 1)], [run(3, 1), no_body], [run(2, 1)]])
+    assert [type(each) for each in outcomes] == [int, ValueError, int]
+    assert sorted(task_id for rows in everything(log).values() for task_id in ids_in(rows)) == [1, 2]
+
+
 def test_equal_keys_meet_in_one_partition(log: TaskLog) -> None:
     names = [f"order-{n}" for n in range(50)]
     first, again = log.append([keyed(*names)]), log.append([keyed(*names)])
@@ -199,8 +226,8 @@ def test_reading_stops_at_the_bounds_but_gives_at_least_one_batch(log: TaskLog, 
 
 
 def test_a_read_ends_after_so_many_batches_and_the_next_goes_on_there(log: TaskLog, traits: Traits) -> None:
-    rows = 4 * (READ_ITEMS_MAX + 7)
-    log.append([run(1 + n, 1) for n in range(rows)])
+    rows = READ_ITEMS_MAX + 7
+    log.append_to([(0, run(1 + n, 1)) for n in range(rows)])
     items = log.read(0, 0, 8192, 10**7)
     if traits.whole_rows:
         assert len(items) == READ_ITEMS_MAX

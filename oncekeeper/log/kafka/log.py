@@ -48,7 +48,7 @@ from oncekeeper.log.kafka.sizes import (
 )
 from oncekeeper.log.kafka.topic_rules import Demands, Topic
 from oncekeeper.log.kafka.topics import Topics, claim
-from oncekeeper.log.partitioning import assign, partition_of_key
+from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     Appended,
     Fetched,
@@ -126,8 +126,8 @@ class KafkaLog:
     """The store of delayed tasks; None until ``keep_delayed`` was called."""
     _a_reader: Reader | None = field(default=None, init=False)
     _results: tuple[ParkedTopics, Sender] | None = field(default=None, init=False)
-    _turns: dict[str, int] = field(factory=dict, init=False)
-    """The next partition of each topic."""
+    _turns: dict[str, Turns] = field(factory=dict, init=False)
+    """By the name of the topic."""
     _all_read_large: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -212,12 +212,12 @@ class KafkaLog:
         return [appended for row in rows for appended in self._appended(row)]
 
     def _cut(self, batches: Sequence[TaskBatch], topic: Topic) -> Iterator[tuple[Topic, int, TaskBatch]]:
-        turn = self._turns.get(topic.name)
-        if turn is None:
+        turns = self._turns.get(topic.name)
+        if turns is None or turns.partitions != topic.partitions:
             # Otherwise many clients that each submit one task would all use the same partition.
-            turn = random.randrange(topic.partitions)
-        for partition, piece in assign(batches, topic.partitions, turn):
-            self._turns[topic.name] = partition + 1
+            first = random.randrange(topic.partitions)
+            turns = self._turns[topic.name] = Turns(topic.partitions, first, moves_keys=False)
+        for partition, piece in turns.rows(batches, time.time_ns() // 1_000_000):
             yield topic, partition, piece
 
     def _rows(

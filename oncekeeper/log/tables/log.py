@@ -31,7 +31,7 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.keys import known_keys
-from oncekeeper.log.partitioning import assign
+from oncekeeper.log.partitioning import Turns, partition_of_key
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     RESULTS_KEPT_MS,
@@ -79,7 +79,7 @@ class TableLog:
         self._clock_ms = clock_ms
         # Begin with a random partition. Otherwise many clients that each submit one task would all use the same
         # one.
-        self._turn = random.randrange(partitions)
+        self._turns = Turns(partitions, random.randrange(partitions), moves_keys=True)
         self._retention = Retention(self._write, self._rows)
         self.delays = TableDelays(self, clock_ms)
 
@@ -150,11 +150,11 @@ class TableLog:
         if not pieces:
             return [], set()
         with self._write(alone=False) as database:
-            standing = self._standing(database, {piece[0] for piece in pieces})
-            if not only_new:
+            standing = self._standing(database, self._to_lock(pieces))
+            if not only_new or not any(batch.ids.keys or batch.due_ms for batch in batches):
                 return self._put(database, pieces, standing), set()
-            # Look only now that the partitions are ours. Equal keys go to the same partition, so of two submits at
-            # the same moment the second one sees the first.
+            # Look only now that the partitions are ours, so that of two submits at the same moment the second one
+            # sees the first.
             known = self.known(batches)
             return self._put(database, self._new(pieces, known), standing), known
 
@@ -170,7 +170,7 @@ class TableLog:
         row = self._parked_row(ParkedTask(_RESULT, mark.id, mark.text, mark.handler, self._clock_ms()))
         pieces = self._assigned(batches)
         with self._write(alone=False) as database:
-            standing = self._standing(database, {piece[0] for piece in pieces})
+            standing = self._standing(database, self._to_lock(pieces))
             database.executemany(
                 "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
                 " ON CONFLICT (id, kind) DO NOTHING",
@@ -190,10 +190,17 @@ class TableLog:
     def _assigned(self, batches: Sequence[TaskBatch]) -> list[_Piece]:
         """Chooses the partitions. Also encodes everything before the lock is taken, so that other writers wait
         less."""
-        pieces = self._pieces(assign(batches, self._partitions, self._turn))
-        if pieces:
-            self._turn = (pieces[-1][0] + 1) % self._partitions
-        return pieces
+        return self._pieces(self._turns.rows(batches, self._clock_ms()))
+
+    def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
+        """Returns the partitions of these rows, and those of their keys. Each writer of a key locks the same one,
+        wherever it stores the task."""
+        partitions = set()
+        for partition, batch, _, _ in pieces:
+            partitions.add(partition)
+            if batch.ids.keys:
+                partitions.add(partition_of_key(batch.ids.keys[0], self._partitions))
+        return partitions
 
     def _put(
         self,
@@ -208,22 +215,23 @@ class TableLog:
         appended: list[Appended] = []
         rows: list[tuple[int, int, int | None, int, int, bytes]] = []
         keys: list[tuple[bytes, int]] = []
-        ends = {partition: end for partition, (end, _) in standing.items()}
+        ends: dict[int, int] = {}
         for partition, row, crc, message in pieces:
-            base = ends[partition]
+            base, count = ends.get(partition) or standing[partition][0], len(row.bodies)
             place = partition << SHIFT | base
-            ends[partition] = base + len(row)
+            ends[partition] = base + count
             first_id = row.ids.runs[0][0] if row.ids.runs else None
-            rows.append((place, len(row), first_id, stored_ms, crc, message))
-            keys.extend((key, place + at) for at, key in enumerate(row.ids.keys))
-            appended.append(Appended(partition, base, len(row)))
+            rows.append((place, count, first_id, stored_ms, crc, message))
+            if row.ids.keys:
+                keys += zip(row.ids.keys, range(place, place + count), strict=True)
+            appended.append(Appended(partition, base, count))
         database.executemany("INSERT INTO batches VALUES (?, ?, ?, ?, ?, ?)", rows)
         if keys:
             keys.sort()  # so that neighbours in the index are written together
             database.executemany("INSERT INTO keys VALUES (?, ?)", keys)
         database.executemany(
             'UPDATE partitions SET "end" = ? WHERE partition = ?',
-            [(ends[partition], partition) for partition in sorted({piece[0] for piece in pieces})],
+            [(ends[partition], partition) for partition in sorted(ends)],
         )
         return appended
 
@@ -439,7 +447,7 @@ class TableLog:
         rows = [self._parked_row(task) for task in seal_parked(self.ring, tasks)]
         with self._write(alone=False) as database:
             # PostgreSQL looks there whether the server is still the same.
-            self._standing(database, (self._turn,))
+            self._standing(database, (self._turns.turn,))
             first = self._below_results()
             database.executemany(
                 "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
