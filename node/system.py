@@ -51,6 +51,7 @@ from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePar
 from oncekeeper.node.recovery.copied import forget_copied
 from oncekeeper.node.telemetry.logs import set_up_logging
 from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.writer.starter import WriterStarter
 from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica, ReplicaConfig, ReplicaStatus
@@ -331,10 +332,13 @@ async def run_node(config: NodeConfig) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, service.stop)
     watching = loop.create_task(node.watch.run(service.clock.lease_ms, service.clock.wall_ms))
+    writing = loop.create_task(WriterStarter(config.cluster_dir, config.cluster_id).run())
     code = 1
     with contextlib.suppress(asyncio.CancelledError):
         code = await service.run(http)
     watching.cancel()
+    writing.cancel()
+    await asyncio.wait((writing,))
     for number in (signal.SIGTERM, signal.SIGINT):
         # All tasks are settled. Ignore a second signal: otherwise it would kill the process,
         # and lose the exit code.

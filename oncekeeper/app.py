@@ -12,6 +12,7 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
@@ -34,7 +35,7 @@ from oncekeeper.errors import (
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
 from oncekeeper.letters import ON_DEAD, ON_HELD, Letter
-from oncekeeper.message.envelope import check_options
+from oncekeeper.message.envelope import TaskBatch, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.together import Together
@@ -113,9 +114,20 @@ class Submitter(Generic[P, R]):
         return Handle(client, keyed_id(self._queue, key), signature)
 
     async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Like ``submit``, but runs in a thread, so that the event loop is not blocked while the disk writes."""
+        """Like ``submit``, but does not block the event loop while the disk writes."""
         import asyncio  # not at the top: programs without an event loop would wait for its import
 
+        client = self._app._clients.get("")  # making it would read files
+        is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
+        if client is not None and not is_mocked and client._is_quick():
+            # The loop does all but the storing. A thread for each call would cost more than that.
+            signature, options = self.handler.signature, self._options
+            body = signature.encode(signature.bind(args, kwargs))
+            keys, batches = () if options.key is None else (options.key,), list[TaskBatch]()
+            ids = self._store(client, [body], keys, options.when(client.wall_ms()), batches).ids
+            with suppress(KeyConflict):  # ``submit`` may find that the arguments mean the same
+                stored = Stored(ids, await client._put_async(batches))
+                return Handle(client, next(iter(ids)), signature, stored.was_new)
         return await asyncio.to_thread(self.submit, *args, **kwargs)
 
     def submit_many(
@@ -162,7 +174,14 @@ class Submitter(Generic[P, R]):
 
         return await asyncio.to_thread(self.submit_many, items, keys=keys)
 
-    def _store(self, client: Client, bodies: list[bytes], keys: tuple[str, ...], due_ms: int) -> Stored:
+    def _store(
+        self,
+        client: Client,
+        bodies: list[bytes],
+        keys: tuple[str, ...],
+        due_ms: int,
+        into: list[TaskBatch] | None = None,
+    ) -> Stored:
         traceparent, tracestate = trace_context()
         while True:
             try:
@@ -179,6 +198,7 @@ class Submitter(Generic[P, R]):
                     after=self._options.after,
                     if_fails=self._options.if_fails,
                     submit_now=self._options.submit_now,
+                    _into=into,
                 )
             except KeyConflict as conflict:
                 # The log compares JSON texts, and does not know the handler's types. If the arguments mean the same
@@ -206,6 +226,9 @@ class Submitter(Generic[P, R]):
                 return
             done += len(bodies)
             yield bodies
+
+
+_SUBMIT = Submitter.submit
 
 
 class Task(Submitter[P, R]):

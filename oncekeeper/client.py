@@ -1,7 +1,7 @@
 """The client, which submits tasks and asks nodes about them.
 
-A client that knows the cluster's data directory writes to the task log itself, also when all nodes are down. If the
-log is a file on this machine, it then wakes the nodes. A client that has only addresses sends its tasks to a node.
+A client that knows the cluster's data directory can write to the task log itself, also when all nodes are down. A
+client that has only addresses sends its tasks to a node. oncekeeper/delivery/ has these ways.
 
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
 does not know whether an attempt succeeded: the cluster runs each id once.
@@ -9,43 +9,42 @@ does not know whether an attempt succeeded: the cluster runs each id once.
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
-import struct
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack, cast
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
 from urllib.parse import urlencode
 
 import msgspec
 
+from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
 from oncekeeper.connection.queries import TaskQueries
-from oncekeeper.context import CurrentTask
+from oncekeeper.context import running_task
 from oncekeeper.dedup.ids import NO_IDS, Ids, keyed_id
+from oncekeeper.delivery.committer import Committer
+from oncekeeper.delivery.log_handle import LogHandle
+from oncekeeper.delivery.posting import post_tasks
+from oncekeeper.delivery.writer_link import WriterLink
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     ClusterUnreachable,
     InvalidTask,
-    KeyConflict,
     LogUnusable,
     NoCluster,
-    Refused,
     SubmitFailed,
     UnknownSubmit,
 )
 from oncekeeper.handle import Handle, Handles, program
 from oncekeeper.host import fork_safety
+from oncekeeper.host.systems import IS_LINUX
+from oncekeeper.log.group_commit import Outcome
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
-    Appended,
     KeyedLog,
     NarrowLog,
-    OnceLog,
-    ReturnMark,
     TaskLog,
     TooLarge,
     UnknownAppend,
@@ -53,6 +52,7 @@ from oncekeeper.log.port import (
 )
 from oncekeeper.message.envelope import (
     AFTER_MAX,
+    SMALL_BODY_BYTES,
     SUBMITTED_BY_CHARS_MAX,
     TaskBatch,
     check_after,
@@ -60,12 +60,12 @@ from oncekeeper.message.envelope import (
     check_key,
     check_options,
     check_tracestate,
-    encode_task,
 )
+from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
-from oncekeeper.submits.owned_records import submitted_at
+from oncekeeper.submits.owned_store import OwnedWrites
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut, listed
 
@@ -77,23 +77,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TIMEOUT_S = 10.0
-NODES_LOOK_S = 1.0
 CONNECT_TIMEOUT_S = 1.0
 # Short, because a submit waits for it. A suspended node accepts connections but never answers; the client then uses
 # random ids instead.
 IDS_TIMEOUT_S = 1.0
-WAKE_PARTITIONS_MAX = 512  # the most that one datagram names
-_POST_TASKS = 2000
-_POST_BYTES = 2 * 1024 * 1024
-_TOGETHER_BYTES = 60 << 20  # they must go in one request
 _QUEUES_S = 60.0  # the handlers' queues are asked for again after so long, because applications change
 
-_AGAIN_S = 0.2  # between two tries to store what a handler has submitted
-OUTAGE_S = 600.0
-"""How much more time to run a task gets if its handler has returned, and the log cannot store what it submitted.
-Otherwise a short outage of the log would put the task in doubt."""
-
-_log = logging.getLogger("oncekeeper.client")
 _encode = msgspec.json.Encoder().encode
 _abandoned: list[object] = []
 
@@ -110,7 +99,7 @@ class Stored(NamedTuple):
         return None if self.known is None else self.known == 0
 
 
-class Client(TaskQueries):
+class Client(TaskQueries, OwnedWrites):
     """Safe for threads, and in a forked child. Opens the log and connections only when it needs them.
 
     ``cluster``: see find_cluster.
@@ -131,80 +120,59 @@ class Client(TaskQueries):
             except LogUnusable as error:
                 raise NoCluster(f"{self.cluster}: {error}") from error
         self._timeout_s = timeout_s
-        self._nodes_at_ns = self._file_time_ns()
-        self._nodes_until = 0.0
+        self._watch = ClusterWatch(self.cluster)
         self._start()
         fork_safety.watch(self)
 
     def _start(self) -> None:
-        # Guards the log, and the making of connections. Reentrant, because a signal handler may fork while its
-        # thread holds the lock.
-        self._lock = threading.RLock()
-        self._appending = False
-        self._log: TaskLog | None = None
-        self._log_place = self.cluster.log
+        self._log: LogHandle | None = None
+        self._committer: Committer | None = None
+        if self._plugin is not None:
+            directory = self.cluster.directory
+            writer = WriterLink(directory, self.cluster_id) if IS_LINUX and directory is not None else None
+            self._log = LogHandle(self._plugin, self._watch)
+            self._committer = Committer(self._log, writer)
+        self._lock = threading.RLock() if self._log is None else self._log.lock  # also for making connections
         self._http: ApiClient | None = None
         self._asking: ThreadPoolExecutor | None = None
-        self._socket: socket.socket | None = None
         self._ids = IdSource(self._allocate)
         self._queues: dict[str, str] = {}
         self._queues_until = 0.0
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
 
-    def _file_time_ns(self) -> int:
-        """Returns when ``cluster.json`` was written, or 0 if there is none."""
-        directory = self.cluster.directory
-        try:
-            return 0 if directory is None else (directory / "cluster.json").stat().st_mtime_ns
-        except OSError:
-            return 0
-
-    def _follow_nodes(self) -> None:
-        """Takes on the nodes in ``cluster.json``, if some were added or removed. It looks once a second at most."""
-        if time.monotonic() < self._nodes_until:
-            return
-        self._nodes_until = time.monotonic() + NODES_LOOK_S
-        if (written_ns := self._file_time_ns()) not in (0, self._nodes_at_ns):
-            with suppress(NoCluster):
-                found = find_cluster(self.cluster.directory)
-                self._nodes_at_ns = written_ns
-                if found.cluster_id != self.cluster.cluster_id:
-                    return  # a new cluster in the same directory; our ids are those of the old one
-                self.cluster = found
-                if self._http is not None:
-                    self._http.addresses = self.cluster.addresses
+    def _present_cluster(self) -> Cluster:
+        """Takes on the nodes in ``cluster.json``, if some were added or removed."""
+        if (found := self._watch.present()) is not self.cluster:
+            self.cluster = found
+            if self._http is not None:
+                self._http.addresses = found.addresses
+        return found
 
     def before_fork(self) -> None:
         """See oncekeeper/host/fork_safety.py."""
         self._lock.acquire()
-        if self._log is not None and self._has_file and not self._appending:
-            self._log.close()
-            self._log = None
+        if self._log is not None:
+            self._log.close_file()
 
     def after_fork_in_parent(self) -> None:
         self._lock.release()
 
     def begin_in_child(self) -> bool:
-        has_open_file = self._has_file and self._log is not None
+        has_open_file = self._log is not None and self._log.has_open_file
         # Keep references to them. Otherwise Python would close them, and so disturb the parent, which still uses
         # them.
-        _abandoned.extend((self._log, self._http, self._socket))
+        _abandoned.extend((self._log, self._committer, self._http))
         self._start()
         return has_open_file
-
-    @property
-    def _has_file(self) -> bool:
-        """Whether the log is a file of this machine."""
-        return self._plugin is not None and self._plugin.is_of_one_machine
 
     def close(self) -> None:
         """Closes files and connections. The client can still be used; it then opens them again."""
         fork_safety.check()
         with self._lock:
-            for part in (self._log, self._http, self._socket):
+            for part in (self._committer, self._log, self._http):
                 if part is not None:
                     part.close()
-            self._log = self._http = self._socket = None
+            self._http = None
             self._asking = None  # its threads end after the last call of result_async
 
     def __enter__(self) -> Client:
@@ -315,6 +283,7 @@ class Client(TaskQueries):
         if_fails: str = "",
         submit_now: bool = False,
         submitted_ms: int = 0,
+        _into: list[TaskBatch] | None = None,
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
@@ -354,13 +323,13 @@ class Client(TaskQueries):
         elif ids is None:
             ids = self._ids.take(len(bodies))
         batches, at = [], 0
-        for part in [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else []):
+        for part in _parts_of(ids):
             batches.append(
                 TaskBatch(
                     queue=queue,
                     handler=handler,
                     ids=part,
-                    bodies=tuple(bodies[at : at + len(part)]),
+                    bodies=tuple(bodies[at : (at := at + len(part))]),
                     ttr_ms=ttr_ms,
                     due_ms=due_ms,
                     then=then,
@@ -373,7 +342,11 @@ class Client(TaskQueries):
                     if_fails=if_fails,
                 )
             )
-            at += len(part)
+        if _into is not None:  # ``submit_async`` stores them, and must not wait here
+            _into += batches
+            return Stored(ids, None)
+        if block is None and owned is None and not route.is_dropped and not has_large:
+            return Stored(ids, self._put(batches))  # the usual submit of a web request
         submit = Submit(self, batches, numbers)
         try:
             if has_large:
@@ -395,7 +368,7 @@ class Client(TaskQueries):
     def _check_large(self, batches: Sequence[TaskBatch]) -> None:
         """Asks the log now whether it takes such tasks. Those of a handler are stored when it has returned, and
         then nobody could be told."""
-        if self._plugin is None or self._has_file:
+        if self._log is None or self._log.is_file:
             return
         try:
             self.with_log(lambda log: log.check_large(batches) if isinstance(log, NarrowLog) else None)
@@ -425,26 +398,40 @@ class Client(TaskQueries):
             known = route.owned.known(submits) if has_keys else 0
             if route.owned.hold(submits):
                 return known
-        known = self._put(batches, _ids_of(batches), together)
+        known = self._put(batches, together)
         for each in submits:
             each.state = SubmitState.STORED
         return known
 
-    def _put(self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False) -> int | None:
+    def _put(self, batches: Sequence[TaskBatch], together: bool = False) -> int | None:
         """Stores tasks. Returns how many of them had been submitted before; None if the log cannot tell."""
-        if self._plugin is None or (self._has_file and not fork_safety.may_open_log()):
-            return self._post(batches, ids, together)
-        grown, known = self._append(batches, ids, together)
-        if self._has_file:
-            self.wake(grown)
-        return known
+        if self._log is None or self._committer is None or not self._log.may_open:
+            return self._post(batches, _ids_of(batches), together)
+        if together and not self.with_log(lambda log: isinstance(log, KeyedLog)):
+            raise InvalidTask("together", NOT_TOGETHER)
+        return _known(self._committer.store(batches), batches)
+
+    def _is_quick(self) -> bool:
+        """Whether a single submit needs no waiting until it is stored, so that an event loop may prepare it."""
+        fork_safety.check()
+        is_plain = running_task() is None and inherited.open_block.get() is inherited.pool_call.get() is None
+        return is_plain and self._log is not None and self._log.may_open and self._ids.has_one
+
+    async def _put_async(self, batches: Sequence[TaskBatch]) -> int | None:
+        """Does ``_put`` for a task that was prepared while ``_is_quick``."""
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        assert self._committer is not None
+        if len(batches[0].bodies[0]) > SMALL_BODY_BYTES:
+            await asyncio.to_thread(self._check_large, batches)
+        return _known(await self._committer.store_async(batches), batches)
 
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
         """Returns a context manager. All tasks that its block submits exist at its end, or none. See
         ``App.together``."""
         return Together(self, once, submit_now)
 
-    # --- what belongs to the running task (oncekeeper/submits/owned.py) -------------------------------------
+    # --- the log and the nodes --------------------------------------------------------------------------------
 
     @property
     def cluster_id(self) -> str:
@@ -453,173 +440,29 @@ class Client(TaskQueries):
     @property
     def has_marks(self) -> bool:
         """Whether the log can store tasks together with a mark. Opens the log."""
-        if self._plugin is None or (self._has_file and not fork_safety.may_open_log()):
-            return False
-        return self.with_log(lambda log: isinstance(log, OnceLog))
-
-    def put_owned(
-        self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
-    ) -> bool:
-        """Does what ``OwnedStore`` says. Without ``waiting``, the worker is ended at the task's time to run."""
-        is_told = False
-        batches = submitted_at(batches, self.wall_ms())
-        while True:
-            try:
-                if mark is not None and self.has_marks:
-                    if any(batch.keys for batch in batches):
-                        batches = self._without_conflicts(batches)
-                    return not batches or self._append_once(batches, mark)
-                self._put_each(batches)
-                return True
-            except (
-                Unsent,
-                UnknownAppend,
-                SubmitFailed,
-                UnknownSubmit,
-                LogUnusable,
-                ClusterUnreachable,
-            ) as error:
-                if not is_told:
-                    _log.warning("what a handler has submitted cannot be stored yet: %s", error)
-                    if waiting is not None:
-                        waiting.extend(OUTAGE_S)
-                is_told = True
-            time.sleep(_AGAIN_S)
-
-    def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
-        appended = self.with_log(lambda log: cast(OnceLog, log).append_once(batches, mark))
-        if appended and self._has_file:
-            self.wake({each.partition for each in appended})
-        return appended is not None
-
-    def _without_conflicts(self, batches: Sequence[TaskBatch]) -> Sequence[TaskBatch]:
-        """Leaves out tasks whose key another task got while the handler ran."""
-        try:
-            self.with_log(lambda log: cast(KeyedLog, log).known(batches))
-        except KeyConflict as error:
-            if len(batches) > 1:
-                return [each for batch in batches for each in self._without_conflicts([batch])]
-            if half := len(batches[0]) // 2:
-                halves = batches[0].part(0, half), batches[0].part(half, len(batches[0]) - half)
-                return [each for part in halves for each in self._without_conflicts([part])]
-            _log.warning("a task was not submitted: %s", error)
-            return []
-        return batches
-
-    def _put_each(self, batches: Sequence[TaskBatch]) -> None:
-        """Stores tasks, but for those whose key another task got in the meantime."""
-        try:
-            self._put(batches, _ids_of(batches))
-        except KeyConflict as error:
-            if len(batches) == len(batches[0]) == 1:
-                _log.warning("a task was not submitted: %s", error)
-                return
-            for batch in batches:
-                for at in range(len(batch)):
-                    self._put_each([batch.part(at, 1)])
-
-    def _append(
-        self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False
-    ) -> tuple[set[int], int | None]:
-        """Appends to the log. Returns which partitions grew, and how many tasks had been submitted before."""
-
-        def append(log: TaskLog) -> tuple[list[Appended], int | None]:
-            if together and not isinstance(log, KeyedLog):
-                raise InvalidTask("together", NOT_TOGETHER)
-            if not isinstance(log, KeyedLog):
-                return log.append(batches), None if any(batch.keys for batch in batches) else 0
-            appended, stood = log.append_new(batches)
-            return appended, len(stood)
-
-        try:
-            appended, known = self.with_log(append)
-        except (Unsent, KeyMissing) as error:
-            raise SubmitFailed(f"nothing was stored: {error}") from error
-        except UnknownAppend as error:
-            raise UnknownSubmit(f"the tasks may or may not have been stored: {error}", ids) from error
-        return {each.partition for each in appended}, known
+        return self._log is not None and self._log.may_open and self.with_log(_takes_marks)
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         """Calls ``act`` with the task log. Only for a client that knows the cluster's directory."""
         fork_safety.check()
-        if self._has_file and not fork_safety.may_open_log():
-            raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
-        with self._lock:
-            self._follow_nodes()
-            if self.cluster.log is not self._log_place:
-                if self._log is not None and self.cluster.log != self._log_place:
-                    self._log.close()  # its settings have changed: the cluster has begun to encrypt tasks
-                    self._log = None
-                self._log_place = self.cluster.log
-            if self._log is None:
-                self._log = self._open_log()
-            self._appending = True
-            try:
-                return act(self._log)
-            finally:
-                self._appending = False
-
-    def _open_log(self) -> TaskLog:
-        assert self._plugin is not None
-        assert self.cluster.log is not None
-        try:
-            return self._plugin.open(self.cluster.log, create=False)
-        except LogUnusable as error:
-            if self._plugin.is_of_one_machine:
-                raise  # the file is missing or damaged, so trying again will not help
-            raise SubmitFailed(f"nothing was stored: {error}") from error
+        assert self._log is not None
+        return self._log.use(act)
 
     def wake(self, partitions: Collection[int] = ()) -> None:
         """Tells the nodes of this machine that there are new tasks in these partitions (in any, if none are named).
 
         If the datagram is lost, the nodes find the tasks a little later by themselves.
         """
-        # Nodes then read only the named partitions (node/effects/wake.py). An empty datagram means all partitions.
-        named = sorted(partitions)[:WAKE_PARTITIONS_MAX]
-        data = struct.pack(f"<{len(named)}H", *named) if len(named) == len(partitions) else b""
-        if self._socket is None:
-            self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            self._socket.setblocking(False)
-        self._follow_nodes()
-        for port in self.cluster.wake_ports:
-            try:
-                self._socket.sendto(data, ("127.0.0.1", port))
-            except OSError:
-                continue  # the node is down, or so busy that it will read the log soon anyway
+        if self._log is not None:
+            self._log.wake(partitions)
+
+    def _grown(self, partitions: Collection[int]) -> None:
+        if self._log is not None and self._log.is_file:
+            self._log.wake(partitions)
 
     def _post(self, batches: Sequence[TaskBatch], ids: Ids, together: bool = False) -> int | None:
         """Sends the tasks to a node. Returns how many of them had been submitted before."""
-        sent = known = 0
-        requests: Iterable[list[bytes]] = _requests(batches, _TOGETHER_BYTES if together else _POST_BYTES)
-        if together and len(requests := list(requests)) > 1:
-            rule = f"takes at most {_POST_TASKS} tasks and {_TOGETHER_BYTES} bytes if a node stores them"
-            raise InvalidTask("together", rule)
-        for lines in requests:
-            try:
-                answer = self.request(
-                    "POST",
-                    "/v1/tasks",
-                    params={"together": 1} if together else None,
-                    content=b"\n".join(lines) + b"\n",
-                    content_type="application/x-ndjson",
-                )
-                known += int(answer.get("duplicates", 0))
-            except (ClusterUnreachable, Refused) as error:
-                if isinstance(error, Refused) and error.status == 409 and error.field == "key":
-                    before = f"{sent} of {len(ids)} tasks were stored, and then: " if sent else ""
-                    raise KeyConflict(f"{before}{error}") from error
-                if sent or getattr(error, "maybe", False):
-                    raise UnknownSubmit(
-                        f"{sent} of {len(ids)} tasks were stored, of the rest it is not known: {error}; "
-                        "sending the same ids again is safe",
-                        ids,
-                    ) from error
-                if isinstance(error, Refused) and error.status in (400, 413):
-                    field = error.field or "task"
-                    raise InvalidTask(field, str(error).removeprefix(f"{field}: ")) from error
-                raise
-            sent += len(lines)
-        return known
+        return post_tasks(self.request, batches, ids, together)
 
     def _allocate(self, count: int) -> tuple[int, int]:
         answer = self.request("POST", "/v1/ids", json={"count": count}, timeout_s=IDS_TIMEOUT_S)
@@ -655,7 +498,7 @@ class Client(TaskQueries):
             from oncekeeper.connection.api_client import ApiClient
 
         with self._lock:
-            self._follow_nodes()
+            self._present_cluster()
             if self._http is None:
                 secure = any(url.startswith("https") for url in self.cluster.urls)
                 tls = tls_context(self.cluster.ca) if secure else None
@@ -668,17 +511,24 @@ def _ids_of(batches: Sequence[TaskBatch]) -> Ids:
     return Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))
 
 
-def _requests(batches: Sequence[TaskBatch], bytes_max: int) -> Iterator[list[bytes]]:
-    """Yields the task messages in groups, each small enough for one request. A node stores a group all or none."""
-    lines: list[bytes] = []
-    size = 0
-    for batch in batches:
-        for at in range(len(batch)):
-            line = encode_task(batch.part(at, 1))
-            if lines and (len(lines) >= _POST_TASKS or size + len(line) > bytes_max):
-                yield lines
-                lines, size = [], 0
-            lines.append(line)
-            size += len(line)
-    if lines:
-        yield lines
+def _parts_of(ids: Ids) -> Sequence[Ids]:
+    """Divides ids into those that a batch can have: one run, or keys."""
+    if len(ids.runs) + bool(ids.keys) == 1 and type(ids) is Ids:
+        return (ids,)
+    return [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else [])
+
+
+def _takes_marks(log: TaskLog) -> bool:
+    return hasattr(log, "append_once")  # as OnceLog; isinstance would take 10 microseconds for each submit
+
+
+def _known(outcome: Outcome, batches: Sequence[TaskBatch]) -> int | None:
+    """Returns the outcome of a submit that was stored. Raises the error that programs expect for any other."""
+    if not isinstance(outcome, Exception):
+        return outcome
+    if isinstance(outcome, Unsent | KeyMissing):
+        raise SubmitFailed(f"nothing was stored: {outcome}") from outcome
+    if isinstance(outcome, UnknownAppend):
+        text = f"the tasks may or may not have been stored: {outcome}"
+        raise UnknownSubmit(text, _ids_of(batches)) from outcome
+    raise outcome

@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from oncekeeper.client import OUTAGE_S
 from oncekeeper.context import ATTEMPT, CurrentTask, Holding, Phase, RunningAttempt, TaskHost
 from oncekeeper.errors import (
     AlreadyExecuted,
@@ -33,6 +32,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned import OwnedTasks, named
+from oncekeeper.submits.owned_store import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, one_line
 from oncekeeper.worker.forks import forked
 from oncekeeper.worker.messages import Ended

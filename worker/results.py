@@ -18,7 +18,7 @@ from typing import Any, cast
 
 import msgspec
 
-from oncekeeper.client import OUTAGE_S, Client
+from oncekeeper.client import Client
 from oncekeeper.context import NO_DEFAULT, CurrentTask, TasksBefore
 from oncekeeper.dedup.ids import Ids, TaskId, as_named, id_text, ids_of
 from oncekeeper.errors import (
@@ -45,6 +45,7 @@ from oncekeeper.log.port import (
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
+from oncekeeper.submits.owned_store import OUTAGE_S
 
 AGAIN_S = 0.2
 _DROPPED = "the result was dropped"  # the notes of workers say so, too

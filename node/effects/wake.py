@@ -1,18 +1,16 @@
 """Wakes the nodes of this machine when tasks were appended to the embedded log, so that they need not poll it.
 
-The appending process sends a datagram on loopback. It names the partitions that grew, two bytes each, little
-endian; an empty one means all partitions. If a datagram is lost, the node finds the tasks within a second,
-because it also looks by itself. If one is forged, the node looks once for nothing.
+The appending process sends a datagram on loopback (oncekeeper/log/wake.py). If one is forged, the node looks once
+for nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 import struct
 from collections.abc import Callable, Collection, Iterable
 
-PARTITIONS_MAX = 512
+from oncekeeper.log.wake import PARTITIONS_MAX, send_wake, wake_socket
 
 
 class WakeListener(asyncio.DatagramProtocol):
@@ -51,13 +49,13 @@ class LoopbackWake:
         """``port``: ours. ``ports``: those of all nodes. It is read at each call, so it may change."""
         self._port = port
         self._ports = ports
-        self._sender = _udp_socket()
+        self._sender = wake_socket()
         self._transport: asyncio.DatagramTransport | None = None
 
     async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
         """Raises OSError if the port is taken."""
         # Bound here, because uvloop's own error for a taken port has no errno.
-        receiver = _udp_socket()
+        receiver = wake_socket()
         try:
             receiver.bind(("127.0.0.1", self._port))
             self._transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
@@ -68,21 +66,9 @@ class LoopbackWake:
             raise
 
     def wake(self, partitions: Iterable[int]) -> None:
-        numbers = sorted(set(partitions))[:PARTITIONS_MAX]
-        data = struct.pack(f"<{len(numbers)}H", *numbers)
-        for port in self._ports:
-            try:
-                self._sender.sendto(data, ("127.0.0.1", port))
-            except OSError:
-                continue  # that node is down, or its buffer is full: it looks by itself within a second
+        send_wake(self._sender, self._ports, set(partitions))
 
     def close(self) -> None:
         self._sender.close()
         if self._transport is not None:
             self._transport.close()
-
-
-def _udp_socket() -> socket.socket:
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.setblocking(False)
-    return made

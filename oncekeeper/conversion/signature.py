@@ -105,6 +105,8 @@ class Signature:
         self._is_exact, self._safe = is_exact(every), safe_types(every)
         self._plain_fields = {field for field, kind in self._kinds.items() if keeps_plain(kind)}
         self._warned: set[str] = set()
+        self._bound_shape: tuple[object, ...] = ()
+        """How many positional arguments the last call that fitted had, and its keywords. Most calls repeat it."""
 
     def _declare(self, parameter: Parameter, hint: Any, is_wrapped: bool) -> bool:
         """Notes the type of a parameter. Returns False if only a decorator can give it a value."""
@@ -157,11 +159,13 @@ class Signature:
         """Returns the given arguments by name, as a call would bind them. Omitted ones stay omitted."""
         if not args:
             return dict(kwargs)  # _validate finds missing and unknown names
-        is_partial = any(map(self._may_be_omitted, self._fields)) if self._caller.wrappers else False
-        try:
-            (self._signature.bind_partial if is_partial else self._signature.bind)(*args, **kwargs)
-        except TypeError as error:
-            raise self._refusal("arguments", str(error), where) from None
+        if (shape := (len(args), *kwargs)) != self._bound_shape:
+            is_partial = any(map(self._may_be_omitted, self._fields)) if self._caller.wrappers else False
+            try:
+                (self._signature.bind_partial if is_partial else self._signature.bind)(*args, **kwargs)
+            except TypeError as error:
+                raise self._refusal("arguments", str(error), where) from None
+            self._bound_shape = shape
         given = _Given(zip(self._caller.positional, args, strict=False))
         given.positional = len(given)
         if len(args) > len(given):

@@ -45,6 +45,10 @@ class IdSource:
     def take(self, count: int) -> Ids:
         """Returns ``count`` new ids: either all from ranges, or all random keys."""
         with self._lock:
+            if self._runs and 0 < count < self._runs[0][1] - self._size // 2:  # as for most single submits
+                start, length = self._runs[0]
+                self._runs[0] = (start + count, length - count)
+                return Ids(((start, count),))
             while self._left < count:
                 if self._ahead is not None:
                     self._ahead.join()
@@ -71,6 +75,15 @@ class IdSource:
                     ahead.start()
                     self._ahead = ahead
             return ids
+
+    @property
+    def has_one(self) -> bool:
+        """Whether ``take(1)`` would return without waiting for a node."""
+        return not self._lock.locked() and (bool(self._runs) or self._is_paused)
+
+    @property
+    def _is_paused(self) -> bool:
+        return self._ahead is None and self._monotonic() < self._pause_until
 
     @property
     def _left(self) -> int:

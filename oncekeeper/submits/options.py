@@ -9,7 +9,7 @@ from typing import TypedDict
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
 from oncekeeper.message.envelope import check_after
@@ -41,7 +41,7 @@ class Options(msgspec.Struct, frozen=True):
     delay_ms: int | None = None
     due_ms: int = 0
     then: str = ""
-    after: Ids = Ids()
+    after: Ids = NO_IDS
     if_fails: str = ""
     submit_now: bool = False
 
@@ -69,7 +69,7 @@ def checked(
     are tasks before these: they must be of the same cluster."""
     check_chosen(delay, due, then)
     check_after(if_fails, after is not None)
-    before = ids_before(after, lambda: _cluster_id(client))
+    before = NO_IDS if after is None else ids_before(after, lambda: _cluster_id(client))
     return Options(
         key,
         0 if ttr is None else _ttr_ms(ttr),

@@ -80,7 +80,7 @@ def test_a_client_encrypts_when_its_cluster_begins_to(tmp_path: Path, start: Sta
         file = directory / "cluster.json"
         content = json.loads(file.read_text()) | {"encryption_keys": f"file:{tmp_path / 'ring'}"}
         file.write_text(json.dumps(content))
-        client._nodes_until = 0.0  # it looks once a second
+        client._watch._look_at = 0.0  # it looks once a second
         client.send("shop.charge", [b'{"text":"after"}'])
         with closing(open_log(directory, ring=ring)) as log:
             assert keys_in(log.heads()) == {ring.writes}
@@ -338,7 +338,7 @@ def test_a_conflict_after_some_were_stored_says_so(
         charge.submit_many([(1,), (3,)], keys=["1", "2"])
     assert [each.task_id for each in raised.value.submitted] == [keyed_id("mail", "1")]
 
-    monkeypatch.setattr("oncekeeper.client._POST_TASKS", 1)
+    monkeypatch.setattr("oncekeeper.delivery.posting.POST_TASKS", 1)
     route, _ = answering(
         (200, {"ids": ["1"]}), (409, {"error": "key '2': nothing was stored", "field": "key"})
     )

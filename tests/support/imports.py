@@ -37,6 +37,7 @@ LINES: Sequence[Sequence[str]] = (
         "node/cluster",
         "node/history",
         "node/pools",
+        "node/writer",
         "raft/replica_config.py",
     ),
     ("worker",),

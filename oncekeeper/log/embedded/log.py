@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,13 +19,15 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database
 from oncekeeper.log.embedded.file import checkpoint, connect, log_path, needs_checkpoint, prepare
-from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
+from oncekeeper.log.port import Appended, LogMissing, UnknownAppend, Unsent
 from oncekeeper.log.tables.log import PARTITIONS_MAX, TableLog
+from oncekeeper.message.envelope import TaskBatch
 
 PARTITIONS_DEFAULT = 12
 LOCK_TIMEOUT_MS = 10_000
 
 _BUSY_MS = 8  # see _begin
+_SLEPT_S = 0.001  # SQLite sleeps at least so long if another process has the lock
 
 
 def open_log(
@@ -78,7 +80,7 @@ def open_log(
     return EmbeddedLog(database, file, count, standing, lock_timeout_ms, clock_ms, ring)
 
 
-def _identity(file: Path) -> tuple[int, int]:
+def _identity(file: str) -> tuple[int, int]:
     """Returns a pair that changes when another file replaces this one; (0, 0) if there is no file."""
     try:
         found = os.stat(file)
@@ -104,9 +106,14 @@ class EmbeddedLog(TableLog):
         self.file = file
         self.cluster_id = cluster_id
         self._database = database
-        self._opened = _identity(file)
+        self._path = str(file)
+        self._opened = _identity(self._path)
         self._wal = f"{file.resolve()}-wal"
         self._lock_timeout_ms = lock_timeout_ms
+        self._has_waited = False
+        self._tasks = -1  # in all partitions, after our last write; -1: not known
+        self.has_met_others = False
+        """Whether the last append waited for the lock, and another process had appended since the one before."""
         database.execute(f"PRAGMA busy_timeout = {_BUSY_MS}")
 
     def close(self) -> None:
@@ -121,10 +128,12 @@ class EmbeddedLog(TableLog):
         process that writes all the time. So we give SQLite a short timeout, with which it never sleeps over 5 ms,
         and repeat BEGIN here.
         """
-        deadline = time.monotonic() + self._lock_timeout_ms / 1000
+        began = time.monotonic()
+        deadline = began + self._lock_timeout_ms / 1000
         while True:
             try:
                 self._database.execute("BEGIN IMMEDIATE")
+                self._has_waited = time.monotonic() - began >= _SLEPT_S
                 return
             except sqlite3.OperationalError as error:
                 if not _is_busy(error) or time.monotonic() >= deadline:
@@ -144,7 +153,7 @@ class EmbeddedLog(TableLog):
             yield self._database
             committing = True
             self._database.execute("COMMIT")
-            if _identity(self.file) != self._opened:
+            if _identity(self._path) != self._opened:
                 raise UnknownAppend(f"{self.file} was replaced while it was written to")
         except sqlite3.Error as error:
             self._roll_back()
@@ -164,7 +173,7 @@ class EmbeddedLog(TableLog):
         Otherwise the program would write into the deleted file, which it still has open, and its tasks would be
         lost.
         """
-        now = _identity(self.file)
+        now = _identity(self._path)
         if now == self._opened:
             return
         if now == (0, 0):
@@ -187,7 +196,19 @@ class EmbeddedLog(TableLog):
 
     def _standing(self, database: Database, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
         rows = database.execute('SELECT partition, "end", committed FROM partitions')
-        return {partition: (end, committed) for partition, end, committed in rows}
+        return {partition: (end, committed) for partition, end, committed in rows.fetchall()}
+
+    def _put(
+        self,
+        database: Database,
+        pieces: Sequence[tuple[int, TaskBatch, int, bytes]],
+        standing: Mapping[int, tuple[int, int]],
+    ) -> list[Appended]:
+        appended = super()._put(database, pieces, standing)
+        tasks = sum([end for end, _ in standing.values()])
+        self.has_met_others = self._has_waited and 0 <= self._tasks < tasks
+        self._tasks = tasks + sum([each.count for each in appended])
+        return appended
 
     # --- reading --------------------------------------------------------------------------------------------
 

@@ -1,0 +1,40 @@
+"""Notices when a cluster's directory tells of other nodes or settings."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from oncekeeper.connection.discovery import Cluster, find_cluster
+from oncekeeper.errors import NoCluster
+
+LOOK_S = 1.0
+
+
+class ClusterWatch:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._written_ns = self._file_time_ns()
+        self._look_at = 0.0
+
+    def present(self) -> Cluster:
+        """Returns the cluster as ``cluster.json`` describes it. Looks at the file once a second at most."""
+        if time.monotonic() < self._look_at:
+            return self.cluster
+        self._look_at = time.monotonic() + LOOK_S
+        if (written_ns := self._file_time_ns()) not in (0, self._written_ns):
+            with suppress(NoCluster):
+                found = find_cluster(self.cluster.directory)
+                self._written_ns = written_ns
+                # Not a new cluster in the same directory: our ids are those of the old one.
+                if found.cluster_id == self.cluster.cluster_id:
+                    self.cluster = found
+        return self.cluster
+
+    def _file_time_ns(self) -> int:
+        """Returns when ``cluster.json`` was written, or 0 if there is none."""
+        directory = self.cluster.directory
+        try:
+            return 0 if directory is None else (directory / "cluster.json").stat().st_mtime_ns
+        except OSError:
+            return 0

@@ -1,0 +1,202 @@
+"""Stores the submits of one program, and lets those that come at the same time share a commit.
+
+A thread that finds the log free stores its submit at once. Otherwise it lines up, as coroutines always do, and a
+thread of this module stores the whole line. So no caller works for others, and an error that interrupts a caller,
+such as Ctrl-C, concerns only its own submit.
+
+If the program has company, the commit is left to the shared writer. If that does not store a submit, for whatever
+reason, the program stores it by itself. That is safe also if the writer has stored it: the ids are the same.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Final
+
+from oncekeeper.delivery.log_handle import LogHandle
+from oncekeeper.delivery.writer_link import WriterLink
+from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
+from oncekeeper.errors import KeyConflict
+from oncekeeper.log.group_commit import Batches, Outcome
+from oncekeeper.log.port import UnknownAppend
+
+if TYPE_CHECKING:
+    import asyncio
+
+SHARED_BYTES_MAX: Final = 32 << 10
+"""A larger submit gets a commit of its own. It would gain little, and keep the small ones waiting."""
+GROUP_BYTES_MAX: Final = 64 << 10
+_BATCH_BYTES: Final = 400  # about what a batch needs beside its tasks
+_TASK_BYTES: Final = 64  # the same for a task beside its body
+BUSY_COMMITS: Final = 50
+"""With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
+made so many commits in one second."""
+IDLE_S: Final = 2.0
+
+
+class _Waiting:
+    """A submit in the line, and the thread or coroutine that waits for it."""
+
+    __slots__ = ("batches", "future", "outcome", "size", "stored")
+
+    def __init__(self, batches: Batches, future: asyncio.Future[Outcome] | None = None) -> None:
+        self.batches = batches
+        self.size = _size_of(batches)
+        self.future = future
+        self.outcome: Outcome = None
+        self.stored = threading.Lock()
+        self.stored.acquire()
+
+
+class Committer:
+    """Safe for threads. ``writer``: None on systems that have no shared writer."""
+
+    def __init__(self, log: LogHandle, writer: WriterLink | None) -> None:
+        self._log = log
+        self._writer = writer
+        self._line: deque[_Waiting] = deque()
+        self._has_line = threading.Condition()
+        self._has_thread = False
+        self._second = self._commits = 0
+
+    def store(self, batches: Batches) -> Outcome:
+        """Stores one submit, and returns when its outcome is known."""
+        is_small, lock = _size_of(batches) <= SHARED_BYTES_MAX, self._log.lock
+        try:  # around ``acquire``, too: another thread may raise TimeIsUp in this one at any moment
+            if lock.acquire(blocking=not is_small):
+                return self._commit([batches])[0] if is_small else self._by_itself([batches])[0]
+        finally:
+            with suppress(RuntimeError):  # another thread has it
+                lock.release()
+        waiting = _Waiting(batches)
+        if not self._line_up(waiting):
+            with lock:
+                return self._commit([batches])[0]
+        waiting.stored.acquire()
+        return waiting.outcome
+
+    async def store_async(self, batches: Batches) -> Outcome:
+        """The same for a coroutine. If that is cancelled, the submit is still stored."""
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        waiting = _Waiting(batches, future)
+        if waiting.size <= SHARED_BYTES_MAX and self._line_up(waiting):
+            return await future
+        return await asyncio.to_thread(self.store, batches)
+
+    def close(self) -> None:
+        with self._log.lock:
+            if self._writer is not None:
+                self._writer.close()
+
+    # --- the line ---------------------------------------------------------------------------------------------
+
+    def _line_up(self, waiting: _Waiting) -> bool:
+        with self._has_line:
+            if not self._has_thread:
+                thread = threading.Thread(target=self._serve_line, name="oncekeeper-submits", daemon=True)
+                try:
+                    Context().run(thread.start)  # it is no part of the handler or request that needs it first
+                except RuntimeError:  # the interpreter is shutting down, or may have no more threads
+                    return False
+                self._has_thread = True
+            self._line.append(waiting)
+            self._has_line.notify()
+        return True
+
+    def _serve_line(self) -> None:
+        while True:
+            with self._has_line:
+                if not self._has_line.wait_for(self._line.__len__, IDLE_S):
+                    self._has_thread = False
+                    return
+            with self._log.lock:
+                group = self._take_group()
+                try:
+                    outcomes = self._commit([each.batches for each in group])
+                except Exception as error:  # noqa: BLE001 - the callers raise it, and would else wait for ever
+                    outcomes = [error] * len(group)
+            _tell(group, outcomes)
+
+    def _take_group(self) -> list[_Waiting]:
+        group: list[_Waiting] = []
+        room = GROUP_BYTES_MAX
+        while self._line and self._line[0].size <= room:
+            group.append(self._line.popleft())
+            room -= group[-1].size
+        return group
+
+    # --- a commit; the caller holds the log's lock ------------------------------------------------------------
+
+    def _commit(self, submits: Sequence[Batches]) -> list[Outcome]:
+        writer = self._writer
+        if writer is None or not writer.is_ready:
+            outcomes = self._by_itself(submits)
+            if writer is not None and (len(submits) > 1 or self._has_company()):
+                writer.want()
+            return outcomes
+        answers = writer.store(submits)
+        outcomes = list(answers)
+        if left := [at for at, answer in enumerate(answers) if answer in (NOT_STORED, MAYBE_STORED)]:
+            for at, outcome in zip(left, self._by_itself([submits[at] for at in left]), strict=True):
+                outcomes[at] = outcome if answers[at] == NOT_STORED else _after_unknown(outcome)
+        return outcomes
+
+    def _by_itself(self, submits: Sequence[Batches]) -> list[Outcome]:
+        outcomes, grown = self._log.commit(submits)
+        if grown and self._log.is_file:
+            self._log.wake(grown)
+        return outcomes
+
+    def _has_company(self) -> bool:
+        if self._log.is_file:
+            return self._log.has_met_others
+        if (second := int(time.monotonic())) != self._second:
+            self._second, self._commits = second, 0
+        self._commits += 1
+        return self._commits >= BUSY_COMMITS
+
+
+def _size_of(batches: Batches) -> int:
+    size = 0
+    for batch in batches:
+        size += _BATCH_BYTES + _TASK_BYTES * len(batch.bodies)
+        if size > SHARED_BYTES_MAX:
+            break
+        size += sum(map(len, batch.bodies))
+    return size
+
+
+def _after_unknown(outcome: Outcome) -> Outcome:
+    """Returns what became of a submit that the shared writer may have stored, and that was then tried again."""
+    if isinstance(outcome, KeyConflict | UnknownAppend):
+        return outcome  # a conflict stands, so the writer cannot have stored the submit either
+    if isinstance(outcome, Exception):
+        return UnknownAppend(f"the shared writer could not confirm them, and then: {outcome}")
+    return None if outcome else outcome  # the tasks that were known may be the writer's copies
+
+
+def _tell(group: Sequence[_Waiting], outcomes: Sequence[Outcome]) -> None:
+    """Wakes the callers, and each event loop only once."""
+    by_loop: dict[asyncio.AbstractEventLoop, list[_Waiting]] = {}
+    for waiting, outcome in zip(group, outcomes, strict=True):
+        waiting.outcome = outcome
+        if waiting.future is None:
+            waiting.stored.release()
+        else:
+            by_loop.setdefault(waiting.future.get_loop(), []).append(waiting)
+    for loop, some in by_loop.items():
+        with suppress(RuntimeError):  # the loop is closed, so nobody waits any more
+            loop.call_soon_threadsafe(_resolve, some)
+
+
+def _resolve(some: Sequence[_Waiting]) -> None:
+    for waiting in some:
+        if waiting.future is not None and not waiting.future.cancelled():
+            waiting.future.set_result(waiting.outcome)

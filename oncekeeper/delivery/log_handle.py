@@ -1,0 +1,101 @@
+"""The task log as one client has it open."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Collection, Sequence
+from typing import TypeVar
+
+from oncekeeper.connection.cluster_watch import ClusterWatch
+from oncekeeper.errors import LogUnusable, SubmitFailed
+from oncekeeper.host import fork_safety
+from oncekeeper.log.group_commit import Batches, Outcome, store_together
+from oncekeeper.log.plugins import LogPlugin
+from oncekeeper.log.port import TaskLog
+from oncekeeper.log.wake import send_wake, wake_socket
+
+T = TypeVar("T")
+
+
+class LogHandle:
+    """Opens the log when it is first needed, and lets one thread at a time use it."""
+
+    def __init__(self, plugin: LogPlugin, watch: ClusterWatch) -> None:
+        self.is_file = plugin.is_of_one_machine
+        self.lock = (
+            threading.RLock()
+        )  # reentrant, because a signal handler may fork while its thread holds it
+        self._plugin = plugin
+        self._watch = watch
+        self._log: TaskLog | None = None
+        self._place = watch.cluster.log
+        self._is_in_use = False
+        self._socket: socket.socket | None = None
+
+    @property
+    def may_open(self) -> bool:
+        """False in a child whose parent had the file open at the fork (oncekeeper/host/fork_safety.py)."""
+        return not self.is_file or fork_safety.may_open_log()
+
+    @property
+    def has_open_file(self) -> bool:
+        return self.is_file and self._log is not None
+
+    @property
+    def has_met_others(self) -> bool:
+        """Whether the last append has waited for another program's append. Only a file tells that."""
+        return getattr(self._log, "has_met_others", False)
+
+    def use(self, act: Callable[[TaskLog], T]) -> T:
+        """Calls ``act`` with the log. Raises LogUnusable or SubmitFailed if the log cannot be opened."""
+        if not self.may_open:
+            raise LogUnusable("this process cannot read the log, because its parent had it open at the fork")
+        with self.lock:
+            if (place := self._watch.present().log) is not self._place:
+                if self._log is not None and place != self._place:
+                    self._log.close()  # its settings have changed: the cluster has begun to encrypt tasks
+                    self._log = None
+                self._place = place
+            if self._log is None:
+                self._log = self._open()
+            self._is_in_use = True
+            try:
+                return act(self._log)
+            finally:
+                self._is_in_use = False
+
+    def _open(self) -> TaskLog:
+        assert self._place is not None
+        try:
+            return self._plugin.open(self._place, create=False)
+        except LogUnusable as error:
+            if self.is_file:
+                raise  # the file is missing or damaged, so trying again will not help
+            raise SubmitFailed(f"nothing was stored: {error}") from error
+
+    def commit(self, submits: Sequence[Batches]) -> tuple[list[Outcome], set[int]]:
+        """Does ``store_together``. If the log cannot be opened, that is the outcome of each submit."""
+        try:
+            return self.use(lambda log: store_together(log, submits))
+        except (LogUnusable, SubmitFailed) as error:
+            return [error] * len(submits), set()
+
+    def wake(self, partitions: Collection[int] = ()) -> None:
+        """Tells the nodes of this machine of new tasks in these partitions (in any, if none are named)."""
+        if self._socket is None:
+            self._socket = wake_socket()
+        send_wake(self._socket, self._watch.present().wake_ports, partitions)
+
+    def close_file(self) -> None:
+        """Closes the log before a fork, if it is a file that nobody uses. The caller holds ``lock``."""
+        if self._log is not None and self.is_file and not self._is_in_use:
+            self._log.close()
+            self._log = None
+
+    def close(self) -> None:
+        with self.lock:
+            for part in (self._log, self._socket):
+                if part is not None:
+                    part.close()
+            self._log = self._socket = None

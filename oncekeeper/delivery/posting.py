@@ -1,0 +1,67 @@
+"""Sends tasks to a node, which stores them. It is the way of clients that cannot open the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, Refused, UnknownSubmit
+from oncekeeper.message.envelope import TaskBatch, encode_task
+
+POST_TASKS = 2000
+POST_BYTES = 2 * 1024 * 1024
+TOGETHER_BYTES = 60 << 20  # they must go in one request
+
+
+def post_tasks(
+    request: Callable[..., dict[str, Any]], batches: Sequence[TaskBatch], ids: Ids, together: bool
+) -> int:
+    """Returns how many of the tasks had been submitted before. ``request`` is that of the client."""
+    sent = known = 0
+    requests: Iterable[list[bytes]] = _requests(batches, TOGETHER_BYTES if together else POST_BYTES)
+    if together and len(requests := list(requests)) > 1:
+        rule = f"takes at most {POST_TASKS} tasks and {TOGETHER_BYTES} bytes if a node stores them"
+        raise InvalidTask("together", rule)
+    for lines in requests:
+        try:
+            answer = request(
+                "POST",
+                "/v1/tasks",
+                params={"together": 1} if together else None,
+                content=b"\n".join(lines) + b"\n",
+                content_type="application/x-ndjson",
+            )
+            known += int(answer.get("duplicates", 0))
+        except (ClusterUnreachable, Refused) as error:
+            if isinstance(error, Refused) and error.status == 409 and error.field == "key":
+                before = f"{sent} of {len(ids)} tasks were stored, and then: " if sent else ""
+                raise KeyConflict(f"{before}{error}") from error
+            if sent or getattr(error, "maybe", False):
+                raise UnknownSubmit(
+                    f"{sent} of {len(ids)} tasks were stored, of the rest it is not known: {error}; "
+                    "sending the same ids again is safe",
+                    ids,
+                ) from error
+            if isinstance(error, Refused) and error.status in (400, 413):
+                field = error.field or "task"
+                raise InvalidTask(field, str(error).removeprefix(f"{field}: ")) from error
+            raise
+        sent += len(lines)
+    return known
+
+
+def _requests(batches: Sequence[TaskBatch], bytes_max: int) -> Iterator[list[bytes]]:
+    """Yields the task messages in groups, each small enough for one request. A node stores a group all or none."""
+    lines: list[bytes] = []
+    size = 0
+    for batch in batches:
+        for at in range(len(batch)):
+            line = encode_task(batch.part(at, 1))
+            if lines and (len(lines) >= POST_TASKS or size + len(line) > bytes_max):
+                yield lines
+                lines, size = [], 0
+            lines.append(line)
+            size += len(line)
+    if lines:
+        yield lines

@@ -1,0 +1,104 @@
+"""A program's connection to the shared writer of its machine (node/writer/).
+
+A program that is alone is quickest if it writes to the log by itself. So it connects only when it has company, and
+goes on by itself until the writer has greeted it. It stops using the writer when the company is gone.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from oncekeeper.delivery import writer_protocol as protocol
+from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
+from oncekeeper.log.group_commit import Batches
+
+ANSWER_S: Final = 2.0
+"""After so long without an answer, the program stores the same tasks by itself."""
+PAUSE_S: Final = 1.0
+"""Between two tries to connect."""
+ALONE_MAX: Final = 100
+"""After so many requests without company, the program writes by itself again."""
+_ANSWER_BYTES: Final = 4096
+
+
+class WriterLink:
+    """Only one thread at a time may use it."""
+
+    def __init__(self, directory: Path, cluster_id: str) -> None:
+        self._directory = directory
+        self._cluster_id = cluster_id
+        self._socket: socket.socket | None = None
+        self._is_greeted = False
+        self._alone = ALONE_MAX
+        self._connect_at = 0.0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether submits should go to the writer now. Never waits."""
+        if self._socket is None or self._alone >= ALONE_MAX:
+            return False
+        return self._is_greeted or self._take_greeting(self._socket)
+
+    def want(self) -> None:
+        """Tells that the program has company. Connects, if a node of this machine listens. Never waits."""
+        self._alone = 0
+        if self._socket is not None or time.monotonic() < self._connect_at:
+            return
+        self._is_greeted = False
+        try:
+            self._socket = protocol.new_socket()
+            self._socket.setblocking(False)
+            self._socket.connect(protocol.address_of(self._directory, self._cluster_id))
+            if not protocol.is_trusted(self._socket, self._directory):
+                self.close()
+        except OSError:
+            self.close()
+
+    def _take_greeting(self, connection: socket.socket) -> bool:
+        try:
+            self._is_greeted = connection.recv(_ANSWER_BYTES) == protocol.GREETING
+        except BlockingIOError:
+            return False  # the writer is still starting
+        except OSError:
+            pass
+        if self._is_greeted:
+            connection.settimeout(ANSWER_S)
+        else:
+            self.close()
+        return self._is_greeted
+
+    def store(self, submits: Sequence[Batches]) -> list[int | None]:
+        """Hands submits to the writer, and returns ``WriterAnswer.known``. Call it only if ``is_ready``."""
+        try:
+            request = protocol.encode(submits)
+        except (TypeError, ValueError, OverflowError):  # the log will name the field
+            return [NOT_STORED] * len(submits)
+        if len(request) > protocol.PACKET_BYTES_MAX or self._socket is None:
+            return [NOT_STORED] * len(submits)
+        # We keep the socket only if the answer comes. Else, as after Ctrl-C, the next request would get it.
+        connection, self._socket, outcome = self._socket, None, NOT_STORED
+        try:
+            connection.send(request, socket.MSG_NOSIGNAL)
+            outcome = MAYBE_STORED
+            answer = protocol.decode_answer(connection.recv(_ANSWER_BYTES))
+        except BaseException as error:
+            connection.close()
+            self._connect_at = time.monotonic() + PAUSE_S
+            if not isinstance(error, OSError | msgspec.DecodeError):
+                raise
+            return [outcome] * len(submits)
+        self._socket, self._is_greeted = connection, True
+        self._alone = 0 if answer.has_company or len(submits) > 1 else self._alone + 1
+        return answer.known
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+        self._connect_at = time.monotonic() + PAUSE_S

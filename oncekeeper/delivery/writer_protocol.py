@@ -1,0 +1,74 @@
+"""What programs and the shared writer (node/writer/) say to each other, and where they meet.
+
+They meet at a Unix socket in Linux's abstract namespace. So no file is left behind, and only one node of a machine
+can listen there. Such a socket has no permissions. Instead each side asks the kernel for the other one's user.
+
+    writer:   GREETING, once, when it is ready
+    program:  a request: a list of submits
+    writer:   an ``WriterAnswer``, after the log has synced them
+
+Each message is one packet. A program has at most one request without an answer.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import struct
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import MixedIds
+from oncekeeper.message.envelope import TaskBatch
+
+GREETING: Final = b"oncekeeper writer 1"
+"""Has the version of this protocol. A program that expects another one writes to the log by itself."""
+PACKET_BYTES_MAX: Final = 96 << 10
+"""Of a request. It is well below the default size of a socket's buffer."""
+
+NOT_STORED: Final = -1
+"""In an answer: nothing of this submit was stored. The program tries by itself, and so gets the exact error."""
+MAYBE_STORED: Final = -2
+
+_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred of unix(7)
+_NO_USER: Final = 65534  # stands for all users that have no number in our user namespace
+
+
+class _SentBatch(TaskBatch, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    after: MixedIds = MixedIds()  # else the order of the ids would be lost
+
+
+class WriterAnswer(msgspec.Struct, frozen=True, array_like=True):
+    known: list[int | None]
+    """For each submit: NOT_STORED, MAYBE_STORED, or what ``Outcome`` in oncekeeper/log/group_commit.py says."""
+    has_company: bool
+    """Whether another program has sent a request lately."""
+
+
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(list[list[_SentBatch]]).decode
+decode_answer = msgspec.msgpack.Decoder(WriterAnswer).decode
+
+
+def new_socket() -> socket.socket:
+    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def address_of(directory: Path, cluster_id: str) -> str:
+    """Returns the socket's name. A copy of the directory has another one, because it has another log. Raises
+    OSError."""
+    found = directory.stat()
+    names = f"{cluster_id} {found.st_dev} {found.st_ino} ".encode() + os.fsencode(directory.resolve())
+    return f"\0oncekeeper-writer-{hashlib.blake2b(names, digest_size=16).hexdigest()}"
+
+
+def is_trusted(connection: socket.socket, directory: Path) -> bool:
+    """Whether the other side runs as our user, as the owner of the cluster's directory, or as root. Raises
+    OSError."""
+    _, user, _ = _CREDENTIALS.unpack(
+        connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    )
+    return user != _NO_USER and user in (0, os.geteuid(), directory.stat().st_uid)

@@ -1,0 +1,104 @@
+"""Stores what handlers have submitted. It tries until it succeeds, because their handlers have returned already."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Collection, Sequence
+from typing import TypeVar, cast
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import ClusterUnreachable, KeyConflict, LogUnusable, SubmitFailed, UnknownSubmit
+from oncekeeper.log.port import KeyedLog, OnceLog, ReturnMark, TaskLog, UnknownAppend, Unsent
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.submits.owned_records import submitted_at
+
+T = TypeVar("T")
+
+_AGAIN_S = 0.2  # between two tries to store what a handler has submitted
+OUTAGE_S = 600.0
+"""How much more time to run a task gets if its handler has returned, and the log cannot store what it submitted.
+Otherwise a short outage of the log would put the task in doubt."""
+
+_log = logging.getLogger("oncekeeper.client")
+
+
+class OwnedWrites:
+    """``Client`` inherits this, and reaches the log."""
+
+    @property
+    def has_marks(self) -> bool:
+        raise NotImplementedError
+
+    def wall_ms(self) -> int:
+        raise NotImplementedError
+
+    def with_log(self, act: Callable[[TaskLog], T]) -> T:
+        raise NotImplementedError
+
+    def _grown(self, partitions: Collection[int]) -> None:
+        raise NotImplementedError
+
+    def _put(self, batches: Sequence[TaskBatch], together: bool = False) -> int | None:
+        raise NotImplementedError
+
+    def put_owned(
+        self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
+    ) -> bool:
+        """Does what ``OwnedStore`` says. Without ``waiting``, the worker is ended at the task's time to run."""
+        is_told = False
+        batches = submitted_at(batches, self.wall_ms())
+        while True:
+            try:
+                if mark is not None and self.has_marks:
+                    if any(batch.keys for batch in batches):
+                        batches = self._without_conflicts(batches)
+                    return not batches or self._append_once(batches, mark)
+                self._put_each(batches)
+                return True
+            except (
+                Unsent,
+                UnknownAppend,
+                SubmitFailed,
+                UnknownSubmit,
+                LogUnusable,
+                ClusterUnreachable,
+            ) as error:
+                if not is_told:
+                    _log.warning("what a handler has submitted cannot be stored yet: %s", error)
+                    if waiting is not None:
+                        waiting.extend(OUTAGE_S)
+                is_told = True
+            time.sleep(_AGAIN_S)
+
+    def _append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> bool:
+        appended = self.with_log(lambda log: cast(OnceLog, log).append_once(batches, mark))
+        if appended:
+            self._grown({each.partition for each in appended})
+        return appended is not None
+
+    def _without_conflicts(self, batches: Sequence[TaskBatch]) -> Sequence[TaskBatch]:
+        """Leaves out tasks whose key another task got while the handler ran."""
+        try:
+            self.with_log(lambda log: cast(KeyedLog, log).known(batches))
+        except KeyConflict as error:
+            if len(batches) > 1:
+                return [each for batch in batches for each in self._without_conflicts([batch])]
+            if half := len(batches[0]) // 2:
+                halves = batches[0].part(0, half), batches[0].part(half, len(batches[0]) - half)
+                return [each for part in halves for each in self._without_conflicts([part])]
+            _log.warning("a task was not submitted: %s", error)
+            return []
+        return batches
+
+    def _put_each(self, batches: Sequence[TaskBatch]) -> None:
+        """Stores tasks, but for those whose key another task got in the meantime."""
+        try:
+            self._put(batches)
+        except KeyConflict as error:
+            if len(batches) == len(batches[0]) == 1:
+                _log.warning("a task was not submitted: %s", error)
+                return
+            for batch in batches:
+                for at in range(len(batch)):
+                    self._put_each([batch.part(at, 1)])

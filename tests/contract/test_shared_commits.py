@@ -1,0 +1,318 @@
+"""Threads, coroutines and programs share commits: a real log, and the real process of the shared writer."""
+
+import asyncio
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from unittest import mock
+
+import msgspec
+import pytest
+
+from oncekeeper import App, InvalidTask, KeyConflict, SubmitFailed, UnknownSubmit
+from oncekeeper.dedup.ids import as_named
+from oncekeeper.delivery import committer, writer_link
+from oncekeeper.delivery import writer_protocol as protocol
+from oncekeeper.log.embedded.file import log_path
+from oncekeeper.log.embedded.log import EmbeddedLog, open_log
+from oncekeeper.log.port import Unsent
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.writer import starter
+from tests.support.log_cluster import CLUSTER_ID, data_directory, working
+from tests.support.log_suite import everything, run
+from tests.support.real_cluster import eventually
+
+
+class Shop:
+    def __init__(self, directory):
+        self.directory = directory
+        self.app = App("shop", cluster=str(directory))
+
+        @self.app.task
+        def charge(order: int, tags: frozenset[str] = frozenset(), note: str = "") -> None: ...
+
+        self.charge = charge
+        self.client = self.app.client
+        self.link = self.client._committer._writer
+
+    def use_writer(self):
+        eventually("the greeting", lambda: self.link.want() or self.link.is_ready)
+
+    def rows(self):
+        with closing(open_log(self.directory)) as log:
+            return [row.batch for rows in everything(log).values() for row in rows]
+
+    def orders(self):
+        return Counter(msgspec.json.decode(body)["order"] for row in self.rows() for body in row.bodies)
+
+
+@pytest.fixture
+def shop(tmp_path, start, monkeypatch):
+    monkeypatch.setattr(writer_link, "ANSWER_S", 120.0)  # a busy machine must not look like a stopped writer
+    made = Shop(data_directory(tmp_path / "d", [start(working).address]))
+    made.client._ids._runs.append((10**6, 10**5))  # so that no submit waits for a node
+    with made.client:
+        yield made
+
+
+@contextmanager
+def listening(directory):
+    with protocol.new_socket() as listener:
+        listener.bind(protocol.address_of(directory, CLUSTER_ID))
+        listener.listen()
+        listener.settimeout(60)
+        yield listener
+
+
+@pytest.fixture
+def writer(shop):
+    """The writer's process. ``shop`` uses it."""
+    with listening(shop.directory) as listener:
+        command = [sys.executable, "-m", "oncekeeper.node.writer", shop.directory, str(os.getpid())]
+        process = subprocess.Popen(command, stdin=listener)
+    try:
+        shop.use_writer()
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextmanager
+def played_writer(shop, act):
+    """Plays a writer that gets one request, calls ``act`` with it, and ends without an answer."""
+
+    def serve(listener):
+        with listener.accept()[0] as program:
+            program.send(protocol.GREETING)
+            act(protocol.decode_request(program.recv(protocol.PACKET_BYTES_MAX)))
+
+    with listening(shop.directory) as listener, ThreadPoolExecutor(1) as pool:
+        served = pool.submit(serve, listener)
+        shop.use_writer()
+        yield
+        served.result()
+
+
+def own_writes():
+    return mock.patch.object(EmbeddedLog, "_write", autospec=True, side_effect=EmbeddedLog._write)
+
+
+# --- in one program -------------------------------------------------------------------------------------------
+
+
+def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alone(shop):
+    shop.charge.options(key="taken").submit(0)
+    with own_writes() as write, ThreadPoolExecutor(21) as pool:
+        with shop.client._lock:
+            good = [pool.submit(shop.charge.submit, n) for n in range(1, 21)]
+            bad = pool.submit(shop.charge.options(key="taken").submit, 99)
+            eventually("all lined up", lambda: len(shop.client._committer._line) == 21)
+            assert not any(each.done() for each in good)
+        assert [each.result().was_new for each in good] == [True] * 20
+        assert isinstance(bad.exception(), KeyConflict)
+    assert write.call_count == 3  # the first try, the good ones, the bad one
+    assert shop.orders() == Counter(range(21))
+
+
+async def test_coroutines_share_a_commit_and_leave_the_loop_free(shop):
+    with own_writes() as write:
+        with shop.client._lock:
+            submits = [asyncio.ensure_future(shop.charge.submit_async(n)) for n in range(30)]
+            await asyncio.sleep(0)
+            assert len(shop.client._committer._line) == 30
+            submits.pop().cancel()
+        handles = await asyncio.gather(*submits)
+    assert (write.call_count, len({each.id for each in handles})) == (1, 29)
+    assert shop.orders() == Counter(range(30))
+
+
+async def test_a_coroutine_learns_what_a_thread_would(shop):
+    keyed = shop.charge.options(key="a")
+    shop.client.send(shop.charge.name, [b'{"order":1,"tags":["y","x","y"]}'], keys=["a"])
+    assert (await keyed.submit_async(1, frozenset("xy"))).was_new is False
+    assert (await shop.charge.options(key="b").submit_async(2, note="x" * 300_000)).was_new is True
+    with pytest.raises(KeyConflict):
+        await keyed.submit_async(3)
+    with pytest.raises(InvalidTask, match="order"):
+        await shop.charge.submit_async("four")
+    with mock.patch.object(EmbeddedLog, "_write", side_effect=Unsent("full")), pytest.raises(SubmitFailed):
+        await shop.charge.submit_async(5)
+    with mock.patch.object(shop.charge, "submit", return_value="of the mock"):
+        assert await shop.charge.submit_async(6) == "of the mock"
+    assert shop.orders() == Counter([1, 2])
+
+
+async def test_the_thread_of_the_line_ends_when_it_is_idle_and_comes_back(shop, monkeypatch):
+    monkeypatch.setattr(committer, "IDLE_S", 0.001)
+    for order in range(20):
+        await shop.charge.submit_async(order)
+        eventually("its end", lambda: not shop.client._committer._has_thread)
+    assert shop.orders() == Counter(range(20))
+
+
+def test_a_program_that_can_start_no_thread_stores_its_tasks_all_the_same(shop):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        refusing = mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("at shutdown"))
+        with refusing as start, shop.client._lock:
+            submitted = pool.submit(shop.charge.submit, 1)
+            eventually("its try", lambda: start.called)
+        submitted.result()
+    assert shop.orders() == Counter([1])
+
+
+# --- with the shared writer -----------------------------------------------------------------------------------
+
+
+def test_the_writer_stores_the_same_tasks_as_the_program_would(shop, writer):
+    first, second = shop.charge.options(key="a").submit(1), shop.charge.submit(2)
+    with own_writes() as write:
+        options = {"delay": "1h", "then": "enqueue", "ttr": 7, "if_fails": "run", "queue": "mail"}
+        waiting = shop.charge.options(after=[first, second], **options).submit(3, note="ü\0")
+        again = shop.charge.options(key="a").submit(1)
+    assert (write.call_count, first.was_new, again.was_new) == (0, True, False)
+    (row,) = [row for row in shop.rows() if row.queue == "mail"]
+    assert list(as_named(row.after)) == [first.task_id, second.task_id]
+    assert (list(row.ids), row.bodies) == ([waiting.task_id], ('{"order":3,"note":"ü\\u0000"}'.encode(),))
+    assert (row.ttr_ms, row.then, row.if_fails, row.submitted_by) == (7000, "enqueue", "run", shop.client._by)
+    assert 3_590_000 < row.due_ms - row.submitted_ms <= 3_600_000
+
+
+def test_the_greeting_changes_with_the_fields_of_a_request():
+    fields = "queue handler ttr_ms due_ms then attempt traceparent submitted_ms submitted_by after if_fails"
+    assert (protocol.GREETING, TaskBatch.__struct_fields__) == (
+        b"oncekeeper writer 1",
+        (*fields.split(), "tracestate", "ids", "bodies", "keys"),
+    )
+
+
+def test_a_conflict_and_a_large_task_go_past_the_writer_which_goes_on(shop, writer):
+    shop.charge.options(key="a").submit(1)
+    with pytest.raises(KeyConflict, match="asks for something else"):
+        shop.charge.options(key="a").submit(2)
+    shop.charge.submit(3, note="x" * protocol.PACKET_BYTES_MAX)
+    with protocol.new_socket() as stranger:
+        stranger.connect(protocol.address_of(shop.directory, CLUSTER_ID))
+        assert stranger.recv(100) == protocol.GREETING
+        stranger.send(b"no request")
+        assert stranger.recv(100) == b""
+    with own_writes() as write:
+        shop.charge.submit(4)
+    assert (write.call_count, shop.orders()) == (0, Counter([1, 3, 4]))
+
+
+def test_a_program_turns_to_the_writer_when_it_meets_another_and_leaves_when_it_is_alone(
+    shop, writer, monkeypatch
+):
+    monkeypatch.setattr(writer_link, "ALONE_MAX", 3)
+    orders = iter(range(10**6))
+    eventually("it is alone", lambda: shop.charge.submit(next(orders)) and not shop.link.is_ready)
+    shop.charge.submit(next(orders))
+    with closing(open_log(shop.directory)) as other:
+        other.append([msgspec.structs.replace(run(10**9, 1), bodies=(b'{"order":-1}',))])
+    with closing(sqlite3.connect(log_path(shop.directory), check_same_thread=False)) as holder:
+        holder.execute("BEGIN IMMEDIATE")
+        shop.client.with_log(lambda log: log._database.set_trace_callback(lambda _: tries.append(1)))
+        tries = []
+        with ThreadPoolExecutor(1) as pool:
+            submitted = pool.submit(shop.charge.submit, next(orders))
+            eventually("it waits", lambda: len(tries) > 1)
+            holder.rollback()
+            submitted.result()
+    assert shop.link.is_ready
+
+
+@pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
+def test_a_program_goes_on_by_itself_if_the_writer_ends_or_hangs(shop, writer, ending):
+    shop.charge.submit(1)
+    writer.send_signal(ending)
+    os.waitid(os.P_PID, writer.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
+    shop.link._socket.settimeout(0.05)
+    assert shop.charge.options(key="a").submit(2).was_new is True
+    assert (shop.link.is_ready, shop.orders()) == (False, Counter([1, 2]))
+
+
+def test_a_key_that_the_writer_stored_without_an_answer_stands_once_and_is_not_called_old(shop):
+    def store(submits):
+        with closing(open_log(shop.directory)) as log:
+            log.append(submits[0])
+
+    with played_writer(shop, store):
+        handle = shop.charge.options(key="a").submit(1)
+    assert (handle.was_new, shop.orders()) == (None, Counter([1]))
+
+
+def test_an_unknown_outcome_stays_unknown_if_the_program_cannot_write_either(shop):
+    sent = []
+    with (
+        played_writer(shop, sent.extend),
+        mock.patch.object(EmbeddedLog, "_write", side_effect=Unsent("the disk is full")),
+        pytest.raises(UnknownSubmit, match="the disk is full") as raised,
+    ):
+        shop.charge.submit(1)
+    assert raised.value.ids == sent[0][0].ids
+
+
+def test_after_an_interrupted_submit_the_next_one_does_not_take_its_answer(shop, writer):
+    shop.charge.options(key="a").submit(1)
+    real = shop.link._socket
+    shop.link._socket = mock.Mock(wraps=real, recv=mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        shop.charge.options(key="a").submit(1)
+    assert shop.charge.options(key="b").submit(2).was_new is True
+    assert (real.fileno(), shop.orders()) == (-1, Counter([1, 2]))
+
+
+def test_a_copy_of_the_directory_does_not_reach_the_writer_of_the_original(shop, writer, tmp_path):
+    copy = Shop(shutil.copytree(shop.directory, tmp_path / "copy"))
+    with copy.client:
+        copy.link.want()
+        assert copy.link._socket is None
+
+
+def test_a_program_gives_nothing_to_a_writer_of_another_user_or_release(shop):
+    with listening(shop.directory) as listener:
+        with mock.patch.object(protocol, "_CREDENTIALS", mock.Mock(size=12, unpack=lambda _: (1, 4711, 1))):
+            shop.link.want()
+        assert shop.link._socket is None
+        listener.accept()[0].close()
+        shop.link._connect_at = 0.0
+        shop.link.want()
+        with listener.accept()[0] as program:
+            program.send(b"oncekeeper writer 2")
+            shop.charge.submit(1)
+            assert program.recv(100) == b""
+    assert shop.orders() == Counter([1])
+
+
+async def test_one_node_starts_the_writer_on_demand_and_another_takes_over(shop, monkeypatch, caplog):
+    monkeypatch.setattr(starter, "LISTEN_AGAIN_S", 0.01)
+    monkeypatch.setattr(writer_link, "PAUSE_S", 0.0)
+    caplog.set_level("INFO", "oncekeeper.node")
+    nodes = [asyncio.ensure_future(starter.WriterStarter(shop.directory, CLUSTER_ID).run()) for _ in range(2)]
+    await asyncio.sleep(0)
+    try:
+        for order, node in enumerate(nodes):
+            assert len(caplog.records) == order
+            await asyncio.to_thread(shop.use_writer)
+            with own_writes() as write:
+                shop.charge.submit(order)
+            assert write.call_count == 0
+            node.cancel()
+            await asyncio.wait([node])
+            with pytest.raises(ProcessLookupError):
+                os.kill(caplog.records[order].args[0], 0)
+            shop.link.close()
+    finally:
+        for node in nodes:
+            node.cancel()
+        await asyncio.wait(nodes)
+    assert shop.orders() == Counter([0, 1])
