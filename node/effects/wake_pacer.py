@@ -18,9 +18,9 @@ from oncekeeper.node.ports import Clock
 
 CALM_ROWS_PER_S = 250
 """Up to this rate the node does not wait."""
-BUSY_ROWS_PER_S = 600
+BUSY_ROWS_PER_S = 1_250
 """From this rate on it waits for WAIT_MS_MAX."""
-WAIT_MS_MAX = 10
+WAIT_MS_MAX = 30
 RATE_MS = 200
 """The time constant of the exponentially weighted rate."""
 
