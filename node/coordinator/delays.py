@@ -181,7 +181,7 @@ class Delays:
     def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
         """Lets the piece wait in the store until its queue is resumed.
 
-        The row also records ``may_have_run`` (see the coordinator's ``_may_have_run``), because after a long pause
+        The row also records ``may_have_run`` (see ``Intake.may_have_run``), because after a long pause
         the age of the task does not tell it any more.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + may_have_run)

@@ -21,7 +21,7 @@ from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, R
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
-from oncekeeper.node.coordinator.coordinator import EXPIRED
+from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
 from oncekeeper.node.operations import why

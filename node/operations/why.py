@@ -16,7 +16,7 @@ import msgspec
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch, time_text
-from oncekeeper.node.coordinator.coordinator import EXPIRED
+from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import State
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState

@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.port import TaskResult
 from oncekeeper.node.cluster.config import Address
-from oncekeeper.node.coordinator.coordinator import EXPIRED
+from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.http.requests import HEALTH, Route
 from oncekeeper.node.http.routes import ROUTES

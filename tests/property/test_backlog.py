@@ -132,7 +132,7 @@ def test_on_a_log_with_partitions_for_each_queue_a_limited_handler_stops_no_othe
 
 def test_a_task_that_waits_does_not_stop_its_partition_however_many_run_behind_it() -> None:
     world = cluster()
-    partitions = world.nodes["n1"].coordinator._partitions
+    partitions = world.nodes["n1"].coordinator._state.partitions
     partitions._settings = msgspec.structs.replace(partitions._settings, window_max=20)
     for _ in range(2 * PARTITIONS):
         world.submit(DAILY[0], 1)
@@ -152,7 +152,7 @@ def test_tasks_between_those_of_other_handlers_are_noted_in_bounded_memory(
         world.submit((DAILY[0], "app.free", DAILY[1])[number % 3], 1)
     work(world, 60)
     assert len(world.effects) == 102
-    for partition in world.nodes["n1"].coordinator._partitions._owned.values():
+    for partition in world.nodes["n1"].coordinator._state.partitions._owned.values():
         assert sum(len(line.ranges) for line in partition.left.lines.values()) <= 4
         assert len(partition.offsets._starts) <= 8
     lift(world)

@@ -18,11 +18,12 @@ from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.coordinator import coordinator, joining, partitions
+from oncekeeper.node.coordinator import intake, joining, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
-from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import Dependents
+from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.due_queue import DueQueue
+from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.resumed import ResumedTasks
 from oncekeeper.node.coordinator.slices import JoinedSlice
 from oncekeeper.node.coordinator.suspects import Suspects
@@ -140,12 +141,12 @@ PLANTS = (
         "commit-before-settle",
         "a position passes a task that its worker has finished, before the ledger knows it",
         edit(
-            Coordinator,
+            Dispatcher,
             "_ended",
             "        else:\n            self._closings.append(each)",
             "        else:\n            self._closings.append(each)\n"
             "            if each.result is Result.DONE:\n"
-            "                self._partitions.settled(each.piece)",
+            "                self._intake.settled(each.piece)",
         ),
     ),
     Plant(
@@ -190,7 +191,7 @@ PLANTS = (
     Plant(
         "due-time-ignored",
         "a delayed task is run at once",
-        edit(Coordinator, "_route", "if wait_ms > 0:", "if False:"),
+        edit(Intake, "route", "if wait_ms > 0:", "if False:"),
     ),
     Plant(
         "never-loaded",
@@ -217,7 +218,7 @@ PLANTS = (
     Plant(
         "links-ignored",
         "a task does not wait for the tasks before it",
-        edit(Coordinator, "_line_up", "if piece.batch.after and", "if False and"),
+        edit(Intake, "line_up", "if piece.batch.after and", "if False and"),
         {"links": True},
     ),
     Plant(
@@ -394,13 +395,13 @@ PLANTS = (
     Plant(
         "due-time-looked-at-once",
         "how long a delayed task waits is computed only once, also if the clock is wrong then",
-        edit(Coordinator, "_route", "min(wait_ms, DUE_LOOK_MS)", "wait_ms"),
+        edit(Intake, "route", "min(wait_ms, DUE_LOOK_MS)", "wait_ms"),
         {"fault": "wall clock"},
     ),
     Plant(
         "dead-is-for-good",
         "a node skips tasks that its ledger calls dead, although its ledger may be old",
-        edit(Coordinator, "_intake", "if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):", "if False:"),
+        edit(Intake, "_sort", "if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):", "if False:"),
         {"fault": "slow links"},
     ),
     Plant(
@@ -440,7 +441,7 @@ PLANTS = (
         "a task that was moved to an earlier time, and is in its queue, waits for its old time",
         several(
             edit(
-                coordinator,  # this module has imported the function by its name
+                intake,  # this module has imported the function by its name
                 "due_by_message",
                 "piece.row is None and is_delayed(piece.batch)",
                 "piece.row is None",

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
@@ -69,7 +69,7 @@ def test_tasks_of_a_queue_that_no_live_node_serves_wait_and_hold_up_no_others() 
     assert node.coordinator.unserved_queues == frozenset()
 
 
-def settle_a_crash_as_done(self: Coordinator, closing: Any, ended: Ended) -> None:
+def settle_a_crash_as_done(self: Dispatcher, closing: Any, ended: Ended) -> None:
     _ENDED(self, closing, Ended.DONE if ended is Ended.CRASHED else ended)
 
 
@@ -77,12 +77,12 @@ def forget_what_is_in_our_hands(self: ClaimedIds, piece: Any) -> Any:
     return [piece], []
 
 
-_ENDED = Coordinator._ended
+_ENDED = Dispatcher._ended
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
-    [(Coordinator, "_ended", settle_a_crash_as_done), (ClaimedIds, "take", forget_what_is_in_our_hands)],
+    [(Dispatcher, "_ended", settle_a_crash_as_done), (ClaimedIds, "take", forget_what_is_in_our_hands)],
 )
 def test_random_schedules_show_a_planted_bug(
     monkeypatch: pytest.MonkeyPatch, owner: type, name: str, bug: Callable[..., Any]

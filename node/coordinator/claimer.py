@@ -1,0 +1,208 @@
+"""Decides what to propose to the ledger, and shares out its answers (pure).
+
+One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
+proposals are unanswered. So batches are small when the node is idle, and grow under load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.dead_letters import under_own_ids
+from oncekeeper.node.coordinator.dispatcher import Dispatcher
+from oncekeeper.node.coordinator.in_flight import STUCK_MS, Claiming, Ticket
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.pasts import by_past
+from oncekeeper.node.coordinator.settlements import Closing
+from oncekeeper.node.coordinator.slices import State, TaskSlice, gather_ids, is_keyed, share_out
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
+from oncekeeper.raft.ledger.limits import Scopes
+
+EXPIRED = "its expiry"  # who has cancelled the task, for people
+
+
+class Claimer:
+    def __init__(self, state: CoordinatorState, intake: Intake, dispatcher: Dispatcher) -> None:
+        self._state = state
+        self._lanes = state.lanes
+        self._ledger = state.ledger
+        self._settings = state.settings
+        self._numbers = state.numbers
+        self._claimed_ids = state.claimed_ids
+        self._working = state.working
+        self._closings = state.closings
+        self._suspects = state.suspects
+        self._dependents = state.dependents
+        self._gate = state.gate
+        self._intake = intake
+        self._dispatcher = dispatcher
+        self.tickets: dict[int, Ticket] = {}
+        """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
+        self._learned: list[PutClass] = []
+        self._stuck_look_ms = 0
+
+    def propose(self) -> None:
+        while self._may_propose and self._propose():
+            pass
+
+    def looks_ms(self) -> Iterator[int | None]:
+        """Yields when something may have changed that it could propose."""
+        if self._working:
+            yield self._stuck_look_ms
+        if self._may_claim:
+            yield self._gate.look_ms
+
+    def look_at_classes(self) -> None:
+        """Notices how handlers are classed, and which have tasks that do not end."""
+        self._learned += self._lanes.learn(self._ledger, self._state.now_ms)
+        if self._state.now_ms >= self._stuck_look_ms:
+            self._stuck_look_ms = self._state.now_ms + STUCK_MS
+            self._lanes.stuck(self._working.stuck(self._state.now_ms))
+
+    @property
+    def _may_propose(self) -> bool:
+        return len(self.tickets) < self._settings.proposals_max
+
+    @property
+    def _may_claim(self) -> bool:
+        return bool(self._state.session) and not self._state.draining and self._may_propose
+
+    def _propose(self) -> bool:
+        """Proposes all that has gathered, in one proposal. Returns False if there was nothing to propose now."""
+        ticket = Ticket(self._state.session)
+        commands: list[Command] = []
+        for rule, pieces in self._suspects.rulings():
+            commands.append(rule)
+            ticket.rulings.append(pieces)
+        if self._may_claim:
+            revision = self._ledger.limits.revision
+            claims, expired = self._gather_claims()
+            for by, pieces in (*((EXPIRED, some) for some in expired), *self._dependents.take_cancels()):
+                commands.append(Cancel(gather_ids(pieces), by))
+                ticket.rulings.append(pieces)
+            for claiming in claims:
+                ids = gather_ids(claiming.pieces)
+                limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
+                commands.append(Claim(self._state.session, ids, 0, *limited))
+                ticket.claims.append(claiming)
+            declared = self._gate.declarations()
+            ticket.declares = len(declared)
+            commands += declared
+            commands += self._learned  # the answers do not matter
+            self._learned = []
+        # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
+        # them is answered, as in Nagle's algorithm (RFC 896). But a limit may wait for the end of a task.
+        if commands or not self.tickets or self._ledger.limits.charged:
+            settles: list[Command] = []
+            for session, settlements, closings in self._closings.gather():
+                settles.append(Settle(session, settlements))
+                ticket.settles.append(closings)
+            commands = settles + commands
+        if not commands:
+            return False
+        number = next(self._numbers)
+        self.tickets[number] = ticket
+        self._state.effects.append(
+            m.Propose(number, tuple(commands), tuple(each.pieces for each in ticket.claims))
+        )
+        return True
+
+    def _gather_claims(self) -> tuple[list[Claiming], list[list[TaskSlice]]]:
+        """Takes from the lanes what may be claimed now, and what has expired.
+
+        Range ids and keyed ids are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the
+        answers would not be in the order of the pieces.
+        """
+        claims: dict[tuple[int, Scopes, bool], Claiming] = {}
+        expired: dict[bool, list[TaskSlice]] = {}
+        self._gate.begin(self._state.session, self._state.now_ms)
+        for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms):
+            if self._has_expired(piece):
+                expired.setdefault(is_keyed(piece), []).append(piece)
+                continue
+            scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
+            lane = self._lanes.of(piece).number if scopes else 0
+            free, others = self._claimed_ids.take(piece)
+            for part in others:
+                self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
+            for part in free:
+                part.enter(State.CLAIMING)
+                self._lanes.claimed(part)
+                self._gate.claimed(lane, scopes, part.count)
+                alike = lane, scopes, is_keyed(part)
+                claiming = claims.get(alike)
+                if claiming is None:
+                    turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
+                    claiming = claims[alike] = Claiming(
+                        scopes, self._state.now_ms, self._gate.start_within_ms(scopes), lane, turn
+                    )
+                claiming.pieces.append(part)
+        return list(claims.values()), list(expired.values())
+
+    def _has_expired(self, piece: TaskSlice) -> bool:
+        info = self._lanes.info(piece)
+        if info is None or not info.expires_ms:
+            return False
+        since_ms = max(piece.batch.submitted_ms, piece.batch.due_ms)
+        if piece.batch.due_ms and piece.row is not None and not has_no_time(piece.row.due_ms):
+            since_ms = max(since_ms, piece.row.due_ms)  # it may have been rescheduled
+        return 0 < since_ms < self._state.wall_ms - info.expires_ms
+
+    # --- answers ------------------------------------------------------------------------------------------------
+
+    def answered(self, number: int, answers: tuple[object, ...]) -> None:
+        ticket, rest = self.tickets.pop(number), iter(answers)
+        for closings in ticket.settles:
+            self._dispatcher.settle_answered(closings, _spans(next(rest), closings))
+        for pieces in ticket.rulings:
+            next(rest)
+            for piece in pieces:  # the answer does not matter: the ledger's state is read again
+                self._intake.back(piece)
+        for claiming in ticket.claims:
+            self._claim_answered(ticket.session, claiming, next(rest))
+        if ticket.declares:
+            self._gate.declared()
+
+    def _unclaimed(self, pieces: list[TaskSlice]) -> None:
+        for piece in pieces:
+            self._closed(piece)
+            self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _closed(self, piece: TaskSlice) -> None:
+        """This node has no claim on the piece any more."""
+        self._claimed_ids.leave(piece)
+        self._lanes.left(piece)
+
+    def _claim_answered(self, session: int, claiming: Claiming, answer: object) -> None:
+        count = sum(piece.count for piece in claiming.pieces)
+        self._gate.answered(claiming.lane, claiming.scopes, count, self._state.now_ms - claiming.asked_ms)
+        if not isinstance(answer, Answered):
+            self._unclaimed(claiming.pieces)
+            return
+        for piece, span in share_out(claiming.pieces, answer.spans):
+            if span.outcome is Outcome.GRANTED:
+                for part, past in by_past(self._ledger, piece):
+                    self._dispatcher.granted(part, span, past, session, claiming.start_by_ms)
+                continue
+            self._closed(piece)
+            if span.outcome is Outcome.LIMITED:
+                self._intake.line_up(piece)
+                continue
+            if span.outcome is Outcome.UNALLOCATED:
+                for stray, reason in map(under_own_ids, piece.unjoined()):
+                    self._dispatcher.park("dead", stray, reason)
+            elif span.outcome is Outcome.LAPSED:
+                self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+            else:
+                piece.enter(State.SORTING)
+                self._intake.route(piece, span)
+
+
+def _spans(answer: object, closings: list[Closing]) -> list[Span]:
+    if isinstance(answer, Answered):
+        return list(answer.spans)
+    # The whole command was refused, so nothing was settled. FENCED makes the coordinator ask the ledger again.
+    return [Span(sum(closing.piece.count for closing in closings), Outcome.FENCED)]

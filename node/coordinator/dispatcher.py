@@ -1,0 +1,208 @@
+"""Hands the tasks that the ledger has granted to the workers, and decides how each claim is settled (pure).
+
+Settlements wait in ``Closings`` for the next proposal (claimer.py). Dead letters are parked before that.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.pasts import PASTS_SINCE, Past
+from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
+from oncekeeper.node.coordinator.delays import is_far_retry
+from oncekeeper.node.coordinator.dependents import failed_before
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.learned_classes import SHORT
+from oncekeeper.node.coordinator.pasts import past_of
+from oncekeeper.node.coordinator.settlements import (
+    Closing,
+    closings_of,
+    end_before_start,
+    is_unfit,
+    make_work,
+)
+from oncekeeper.node.coordinator.slices import SpanReader, TaskSlice
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.history.model import Attempt
+from oncekeeper.raft.ledger.commands import Lost, Outcome, Result, Span
+from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report
+
+FORGOTTEN = "it is older than the ledger's memory of keyed tasks, so it may have run long ago"
+
+
+class Dispatcher:
+    def __init__(self, state: CoordinatorState, intake: Intake) -> None:
+        self._state = state
+        self._lanes = state.lanes
+        self._ledger = state.ledger
+        self._settings = state.settings
+        self._partitions = state.partitions
+        self._claimed_ids = state.claimed_ids
+        self._working = state.working
+        self._closings = state.closings
+        self._other_apps = state.other_apps
+        self._suspects = state.suspects
+        self._parking = state.parking
+        self._stops = state.stops
+        self._gate = state.gate
+        self._intake = intake
+        self.settled_tasks = 0
+
+    def granted(self, piece: TaskSlice, span: Span, past: Past, session: int, start_by_ms: int) -> None:
+        info = self._lanes.info(piece)
+        closing = Closing(piece, span.fence, session, span.detail, self._state.wall_ms)
+        if session != self._state.session or self._state.draining:
+            # Tell the ledger that it never started. Then the next node can claim it at once, without evidence.
+            self._closings.append(closing.ended(Result.RELEASED))
+        elif (
+            info is None
+            and piece.batch.handler
+            and self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms)
+        ):
+            # The application has lost the handler since we asked for the claim, and another node may have it.
+            self._closings.append(closing.ended(Result.RELEASED))
+        elif info is None:
+            if isinstance(piece.batch, UndecodableBatch):
+                reason = piece.batch.reason
+            else:
+                reason = f"handler={piece.batch.handler!r} is not registered by the application"
+            self._dead(closing, reason)
+        elif reason := end_before_start(span.detail, past, info, self._settings.lost_attempts_max):
+            self._dead(closing, reason)
+        elif span.detail == 1 and self._intake.may_have_run(piece):
+            closing.error = FORGOTTEN
+            self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
+        else:
+            self._dispatch(piece, span, info, start_by_ms)
+
+    def _dispatch(self, piece: TaskSlice, span: Span, info: HandlerInfo, start_by_ms: int) -> None:
+        s, lane = self._settings, self._lanes.of(piece)
+        chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
+        runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
+        if info.kind == "isolated" or runs_apart:
+            chunk = 1  # each in a process of its own, and not one after the other
+        elif info.kind == "pulled":
+            chunk = s.work_tasks_max  # programs fetch any number of them, also single ones
+        work = msgspec.structs.replace(
+            make_work(0, Mode.RUN, piece, span.fence, span.detail, info),
+            is_long=lane.length(info.name) != SHORT,
+            start_by_ms=start_by_ms,
+            weight=self._gate.weight(piece.batch.queue),
+            failed=failed_before(self._ledger, piece.batch),
+            computes=self._lanes.computes(info.name),
+            runs_apart=runs_apart,
+        )
+        self._state.effects.extend(
+            self._working.hand_over(
+                piece, work, self._state.session, chunk, self._state.now_ms, self._state.wall_ms
+            )
+        )
+
+    # --- what workers report ------------------------------------------------------------------------------------
+
+    def reported(self, report: Report) -> None:
+        if self._suspects.reported(report, self._state.now_ms):
+            return
+        self._lanes.ended(self._working.piece(report), report, self._state.now_ms)
+        for closing, ended in self._working.reported(report, self._state.now_ms):
+            self._ended(closing, ended)
+
+    def _ended(self, closing: Closing, ended: Ended) -> None:
+        if ended is Ended.NOT_STARTED:
+            self._not_started(closing)
+            return
+        info = self._lanes.last_info(closing.piece)
+        # Now, and not when it is settled: the ledger may be slow, and the workers are free.
+        self._lanes.left(closing.piece)
+        if is_unfit(closing, ended, info) and self._other_apps.leaves(closing.piece.ids):
+            self._closings.append(closing.ended(Result.RELEASED))
+            return
+        past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
+        for each in closings_of(closing, ended, info, past):
+            if each.result is Result.DEAD:
+                self._dead(each, each.error)
+            else:
+                self._closings.append(each)
+
+    def _not_started(self, closing: Closing) -> None:
+        info = self._lanes.info(closing.piece)
+        self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
+        is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
+        is_ours = closing.session == self._state.session and not self._state.draining
+        is_ours = is_ours and self._partitions.is_ours(closing.piece)
+        if info is not None and is_ours and not is_too_late and not self._stops.holds(closing.piece):
+            # The claim is still valid, so another worker gets the tasks under the same fence.
+            self._dispatch(
+                closing.piece,
+                Span(closing.piece.count, Outcome.GRANTED, closing.fence, closing.attempt),
+                info,
+                closing.start_by_ms,
+            )
+        else:
+            closing.number = 0  # released above
+            self._closings.append(closing.ended(Result.RELEASED))
+
+    # --- parking ------------------------------------------------------------------------------------------------
+
+    def _dead(self, closing: Closing, reason: str) -> None:
+        """Parks the tasks; they are settled as dead once they are stored.
+
+        The reverse order could leave a dead letter without its message in a crash.
+        """
+        closing.error = closing.error or reason
+        self.park("dead", closing.ended(Result.DEAD), reason)
+
+    def park(self, kind: str, put: Closing | TaskSlice, reason: str) -> None:
+        piece = put.piece if isinstance(put, Closing) else put
+        # The notice must be stored in any case, and Kafka's topic for it may not take a large one.
+        bytes_max = SMALL_BODY_BYTES if self._partitions.queues else BODY_BYTES_MAX
+        told = notices(kind, piece, reason, self._lanes.handlers, self._state.wall_ms, bytes_max)
+        self._state.effects.append(self._parking.put(kind, put, reason, self._state.wall_ms, told))
+
+    def parked(self, ticket: int) -> None:
+        stored = self._parking.stored(ticket)
+        if isinstance(stored, Closing):
+            self._closings.append(stored)
+        # After a suspect was parked, the ruling "held" is proposed, and the position passes the suspect later.
+        elif not self._suspects.parked(stored):
+            self._intake.settled(stored)
+
+    def park_held(self) -> None:
+        for piece, reason in self._suspects.to_park.take():
+            self.park("suspect", piece, reason)
+        for piece in self._suspects.held.take():
+            self._intake.doubt_our_replica(piece)
+
+    # --- what the ledger answers --------------------------------------------------------------------------------
+
+    def settle_answered(self, closings: list[Closing], spans: list[Span]) -> None:
+        reader = SpanReader(spans)
+        ended: list[Attempt] = []
+        for closing in closings:
+            parts = reader.take(closing.piece)
+            self._claimed_ids.leave(closing.piece)
+            if closing.number:
+                self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
+            else:  # no worker has run it, so ``_ended`` did not count it
+                self._lanes.left(closing.piece)
+            late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
+            if closing.result is not Result.RELEASED:
+                ended.append(closing.for_history(self._settings.node, late))
+            for piece, span in parts:
+                self._closed_as(piece, closing, span)
+        if ended:
+            self._state.effects.append(m.Remember(tuple(ended)))
+
+    def _closed_as(self, piece: TaskSlice, closing: Closing, span: Span) -> None:
+        if span.outcome is Outcome.SETTLED and closing.result in (Result.DONE, Result.DEAD):
+            self.settled_tasks += piece.count
+            self._intake.settled(piece)
+        elif span.outcome is Outcome.SETTLED and closing.result is Result.RETRY:
+            if self._state.delays is not None and is_far_retry(closing.delay_ms):
+                self._state.delays.hand_on(piece, self._state.wall_ms + closing.delay_ms)
+            else:
+                self._intake.wait(piece, closing.delay_ms, Outcome.EARLY)
+        elif self._partitions.is_ours(piece):
+            self._intake.back(piece)  # a suspect, released, lapsed or fenced: ask the ledger again

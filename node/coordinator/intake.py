@@ -1,0 +1,430 @@
+"""Reads the log, and decides where each task waits until it is claimed (pure).
+
+A piece is *sorted* by what our replica of the ledger says of it: the position may pass it, it is a suspect, it
+waits for a time or in the store, or it *lines up* for a claim. A piece that has waited, or that the ledger has
+refused, comes ``back`` and is sorted again.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.body_room import weight_of
+from oncekeeper.node.coordinator.dead_letters import batch_of
+from oncekeeper.node.coordinator.delays import DEFERRING_MAX, Found, due_by_message, is_far_retry, is_kept
+from oncekeeper.node.coordinator.forwarding import LOOK_MS
+from oncekeeper.node.coordinator.joining import join
+from oncekeeper.node.coordinator.pasts import by_past, divided
+from oncekeeper.node.coordinator.second_copies import may_have_copies
+from oncekeeper.node.coordinator.slices import JoinedSlice, State, TaskSlice, is_keyed, share_out
+from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.raft.ledger.commands import Outcome, Span
+
+DUE_LOOK_MS = 10_000
+EARLY_LOOK_MS = 50
+"""A node looks at retries that wait for their time only at multiples of this, and so at many together.
+
+The ledger's clock moves in steps of half a second. Until the step that makes a retry due, its node would otherwise
+look at it again and again, down to each millisecond."""
+STORES_PAUSED = 2
+"""From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older
+version do not know how to get them back."""
+
+
+class Intake:
+    def __init__(self, state: CoordinatorState) -> None:
+        self._state = state
+        self._lanes = state.lanes
+        self._ledger = state.ledger
+        self._settings = state.settings
+        self._partitions = state.partitions
+        self._other_apps = state.other_apps
+        self._forwarding = state.forwarding
+        self._suspects = state.suspects
+        self._dependents = state.dependents
+        self._copies = state.copies
+        self._gate = state.gate
+        self._bodies = state.bodies
+        self._backlog = state.backlog
+        self._stores_paused = False
+        self._unsure: list[TaskSlice] = []
+        self._confirming: dict[int, list[TaskSlice]] = {}
+
+    def look(self) -> None:
+        """Sorts the pieces again whose time has come, that were cancelled, or that have waited for too long."""
+        now_ms = self._state.now_ms
+        for piece in (*self._partitions.due(now_ms), *self._lanes.drop_cancelled(now_ms)):
+            self.back(piece)
+        for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
+            self.line_up(piece)
+        self._look_at_dependents()
+
+    def session_opened(self) -> None:
+        for _, pieces in self._dependents.take_cancels():
+            for piece in pieces:  # somebody may have retried the failed task while we had no session
+                self.back(piece)
+
+    def know(self, event: m.HandlersKnown) -> None:
+        self._lanes.size(event.slots)
+        if event.handlers == self._lanes.handlers:
+            return  # only the room of a pool has changed
+        waiting = self._lanes.know(event.handlers)
+        self._gate.declare(event.handlers)
+        self._other_apps.forget_unfit()
+        self._suspects.handlers = self._lanes.handlers
+        for piece in waiting:
+            self.back(piece)
+
+    def forwarded(self, ticket: int) -> None:
+        for piece in self._forwarding.moved(ticket):
+            self.settled(piece)
+
+    def assign(self, event: m.Assigned) -> None:
+        self._partitions.queues = event.queues
+        self._forwarding.assign(event.served)
+        gone = self._partitions.assign(event.positions)
+        if gone:
+            self._lanes.take_out(lambda piece: piece.partition in gone)
+            self._suspects.drop(gone)
+            self._other_apps.forget_unfit()
+        self._dependents.assign(self._partitions.epochs())
+        if self._state.delays is not None:
+            self._state.delays.assign()
+
+    def look_at_pauses(self) -> None:
+        """Notices which queues were paused or resumed. A queue that no live node serves counts as paused.
+
+        The waiting tasks of a paused queue go to the store. In memory they would take the room of other queues'
+        tasks, and the position could not pass them.
+        """
+        paused = self._ledger.paused_queues() | self._forwarding.unserved
+        stores = self._state.delays is not None and self._ledger.version >= STORES_PAUSED
+        if paused == self._state.paused and stores == self._stores_paused:
+            return
+        self._state.paused = self._partitions.paused = paused
+        self._stores_paused = stores
+        self._backlog.store = self._state.delays if stores else None
+        if self._state.delays is not None:
+            self._state.delays.pause(paused)
+        if stores:
+            for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
+                self.line_up(piece)
+
+    # --- what is read -------------------------------------------------------------------------------------------
+
+    def was_read(self, event: m.WasRead) -> None:
+        if not self._partitions.was_read(event):
+            return
+        line = self._partitions.read_again(event.partition)
+        kept_ms = self._ledger.keys_kept_ms
+        old_ms = self._state.wall_ms - kept_ms if kept_ms else 0
+        pieces: list[TaskSlice] = []
+        for item in event.items:
+            if isinstance(item, Gap):
+                if line is None:
+                    self._partitions.passed(event.partition, item)
+                continue
+            if old_ms and isinstance(item, Fetched) and 0 < item.stored_ms < old_ms:
+                self._partitions.is_old(item)
+            batch = batch_of(item)
+            # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
+            since_ms = max(item.stored_ms, batch.due_ms) if isinstance(item, Fetched) else 0
+            piece = TaskSlice(
+                event.partition, event.epoch, item.base, batch, 0, len(batch), ready_ms=since_ms
+            )
+            piece.weight = weight_of(batch)
+            pieces.append(piece)
+        takes_copies = self._partitions.queues and self._state.delays is not None
+        if takes_copies and (doubled := [piece for piece in pieces if may_have_copies(piece)]):
+            for piece in doubled:
+                self._bodies.add(piece)
+            self._state.effects.append(self._copies.look_up(doubled))
+            pieces = [piece for piece in pieces if not may_have_copies(piece)]
+        self._take_read(
+            list(self._backlog.admit(event.partition, pieces))
+            if line is None
+            else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
+        )
+
+    def _take_read(self, pieces: list[TaskSlice]) -> None:
+        for piece in join(pieces, self._state.wall_ms, self._may_join):
+            self._sort(piece)
+
+    def _may_join(self, piece: TaskSlice) -> bool:
+        """Whether nothing depends on when each task of this line was submitted, and on their exact order."""
+        queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
+        if info is None or info.expires_ms or self.may_have_run(piece):
+            return False
+        return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
+
+    def _sort(self, piece: TaskSlice) -> None:
+        """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
+        piece.is_sure = False
+        for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
+            if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):
+                self.doubt_our_replica(part)
+            else:
+                self.route(part, span)
+
+    def route(self, piece: TaskSlice, span: Span) -> None:
+        if self._state.delays is not None and self._is_for_store(piece, span):
+            early_ms = self._state.wall_ms + span.detail if span.outcome is Outcome.EARLY else 0
+            self._state.delays.hand_on(piece, max(early_ms, due_by_message(piece)))
+            return
+        match span.outcome:
+            case Outcome.NEW | Outcome.UNALLOCATED | Outcome.GRANTED:
+                # UNALLOCATED may only mean that this replica is behind. The answer to the claim is final.
+                wait_ms = due_by_message(piece) - self._state.wall_ms
+                if wait_ms > 0:
+                    # Look again after DUE_LOOK_MS at the latest:
+                    # the wall clock may be wrong now, and set right soon.
+                    self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
+                elif piece.row is None and piece.is_delayed and self._state.delays is not None:
+                    self._state.delays.look_up(piece)
+                else:
+                    self.line_up(piece)
+            case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED:
+                # A dead task was parked before it was settled, so the position may pass it.
+                self.settled(piece)
+                # A former owner may have written a row. On Kafka the row at this place may be another task's.
+                if self._state.delays is not None and due_by_message(piece) and not self._partitions.queues:
+                    self._state.delays.ended(piece)
+            case Outcome.SUSPECT:
+                self._suspects.add(piece, span.fence, self._state.now_ms)
+            case Outcome.EARLY:
+                due_ms = self._state.now_ms + max(1, span.detail)
+                look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
+                self._partitions.wait(piece, look_ms, Outcome.EARLY)
+            case _:  # claimed by a live session, or an outcome that may be different at the next look
+                self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
+        if span.outcome is Outcome.EARLY and is_far_retry(span.detail):
+            return True
+        closed = span.outcome in (Outcome.EXECUTED, Outcome.DEAD, Outcome.CANCELLED)
+        if piece.row is not None or closed or not is_kept(piece.batch):
+            return False
+        # A row in the store proves that its task has not run. So a task that may have run must not get a row.
+        return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
+
+    def back(self, piece: TaskSlice) -> None:
+        """Sorts a piece again that has waited. If it came from the store, it is first fetched from there again,
+        because somebody may have rescheduled it meanwhile."""
+        if piece.row is None or self._state.delays is None:
+            piece.enter(State.SORTING)
+            self._sort(piece)
+        else:
+            self._state.delays.again(piece)
+
+    def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome | None) -> None:
+        self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
+
+    def settled(self, piece: TaskSlice) -> None:
+        """The position may pass the piece: the ledger has it executed, dead or cancelled, or it was parked."""
+        if piece.row is None:
+            self._partitions.settled(piece)
+        elif self._state.delays is not None:
+            self._state.delays.settled(piece)
+
+    # --- lining up ----------------------------------------------------------------------------------------------
+
+    def line_up(self, piece: TaskSlice) -> None:
+        """Queues the piece for a claim, unless it has to wait for other tasks, its queue is paused, or another node
+        must run it."""
+        if piece.batch.after and self._waits_for_tasks(piece):
+            return
+        if isinstance(piece, JoinedSlice) and not self._may_join(
+            piece
+        ):  # the handler or its limits have changed
+            piece.turn = None  # each task gets a turn of its own
+            for part in piece.unjoined():
+                self.line_up(part)
+            return
+        unfit = self._other_apps.unfit
+        for some, past in by_past(self._ledger, piece):
+            some.is_apart = past.runs_apart and self._lanes.info(some) is not None
+            for part, _ in divided(some, unfit.spans(some.ids)) if unfit else ((some, None),):
+                self._line_up_alike(part)
+
+    def _line_up_alike(self, piece: TaskSlice) -> None:
+        handler = piece.batch.handler
+        is_paused = piece.batch.queue in self._state.paused and not self._partitions.queues
+        is_for_others = bool(handler) and self._is_for_others(piece)
+        if handler and not is_for_others:
+            if self._lanes.info(piece) is None:
+                wait_ms = self._other_apps.wait_ms(handler, self._state.now_ms)
+            else:
+                wait_ms = self._other_apps.unfit_wait_ms(handler, piece.ids, self._state.now_ms)
+            if wait_ms:
+                self.wait(piece, wait_ms, None)
+                return
+        if is_paused and self._stores_paused and self._state.delays is not None:
+            self._state.delays.until_resumed(piece, self.may_have_run(piece))
+        elif not is_for_others:
+            here, stored = self._backlog.divide(piece)
+            if here is not None:
+                self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
+            if stored is not None and self._state.delays is not None:
+                self._state.delays.until_needed(stored, self.may_have_run(stored))
+        elif is_paused or not self._forwarding.forward(piece):
+            self.wait(piece, LOOK_MS, None)
+
+    def _waits_for_tasks(self, piece: TaskSlice) -> bool:
+        """Whether tasks before the piece are not executed yet. Then it waits, or is cancelled."""
+        before = self._dependents.before(piece)
+        if before.awaited is not None:
+            if piece.row is not None and self._state.delays is not None:
+                self._state.delays.until_executed(piece, before, self.may_have_run(piece))
+            else:
+                self._dependents.wait(piece, before, self._state.now_ms)
+            return True
+        if before.failed is None:
+            return False
+        if not piece.is_sure:
+            self.doubt_our_replica(piece)  # somebody may have retried the task that failed
+            return True
+        if piece.batch.if_fails == "run":
+            return False
+        self._dependents.cancel(piece, before.failed)
+        return True
+
+    def _look_at_dependents(self) -> None:
+        """Sorts those again whose awaited task has ended, and stores those that wait for long."""
+        for piece in self._dependents.freed.take():
+            piece.ready_ms = self._state.wall_ms
+            self.back(piece)
+        if self._state.delays is not None:
+            for piece in self._dependents.for_store(self._state.now_ms):
+                before = self._dependents.before(piece)
+                self._state.delays.until_executed(piece, before, self.may_have_run(piece))
+
+    def _is_for_others(self, piece: TaskSlice) -> bool:
+        """Whether this node was told not to serve the queue of the piece."""
+        if self._forwarding.serves(piece.batch.queue) or self._partitions.queues:
+            return False
+        # Another node could not see how old the task is. So this node claims it, and puts it in doubt. When the
+        # doubt is over, the ledger knows the task, and another node may run it.
+        if not self.may_have_run(piece):
+            return True
+        return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)
+
+    def may_have_run(self, piece: TaskSlice) -> bool:
+        """Whether the tasks may have run so long ago that the ledger has forgotten it.
+        It forgets only keyed ids."""
+        return is_keyed(piece) and self._partitions.may_have_run(piece)
+
+    # --- asking whether our replica is up to date ---------------------------------------------------------------
+
+    def doubt_our_replica(self, piece: TaskSlice) -> None:
+        """Sorts the piece after a Confirm, because our replica may be behind."""
+        piece.enter(State.CONFIRMING)
+        self._unsure.append(piece)
+
+    def confirm(self) -> None:
+        """Asks for a Confirm for all pieces that need one. Only one is under way at a time."""
+        if self._unsure and not self._confirming:
+            number = next(self._state.numbers)
+            self._confirming[number], self._unsure = self._unsure, []
+            self._state.effects.append(m.Confirm(number))
+
+    def unconfirmed(self) -> Iterator[TaskSlice]:
+        return itertools.chain(self._unsure, *self._confirming.values())
+
+    def confirmed(self, ticket: int) -> None:
+        """Sorts pieces after a Confirm: what our replica says of them now is newer than our reading of them."""
+        pieces = self._confirming.pop(ticket)
+        if self._state.delays is not None:
+            pieces = [piece for piece in pieces if not self._state.delays.confirmed(piece)]
+        for piece in [rest for each in pieces for rest in self._copies.confirmed(each)]:
+            piece.enter(State.SORTING)
+            for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
+                if span.outcome is Outcome.SUSPECT:
+                    self._confirmed_suspects(part)
+                else:
+                    part.is_sure = True
+                    self.route(part, span)
+
+    def _confirmed_suspects(self, piece: TaskSlice) -> None:
+        at = 0
+        for count, suspect in self._ledger.suspicions(piece.ids):
+            part = piece.part(at, count)
+            at += count
+            if suspect is not None and suspect.held_by:
+                self.settled(part)  # it was parked before the ledger held it for a human
+            else:
+                self.back(part)
+
+    # --- the store of delayed tasks -----------------------------------------------------------------------------
+
+    def stored(
+        self,
+        event: m.Deferred | m.DelayedMoved | m.DueLoaded | m.DueFetched | m.DueEnqueued | m.LookedUp,
+    ) -> None:
+        """Handles an answer of the store of delayed tasks."""
+        if self._state.delays is None:
+            return
+        match event:
+            case m.Deferred(ticket):
+                for piece in self._state.delays.deferred(ticket):
+                    self.doubt_our_replica(piece)
+            case m.DelayedMoved(ticket):
+                self._state.delays.moved(ticket)
+            case m.DueLoaded():
+                self._state.delays.loaded(event)
+            case m.DueEnqueued():
+                self._take_due(self._state.delays.enqueued(event))
+            case m.DueFetched():
+                self._take_due(self._state.delays.fetched(event))
+            case m.LookedUp(ticket) if ticket in self._copies:
+                firsts, others = self._copies.looked_up(event)
+                self._take_read(firsts)
+                for piece in others:
+                    self.doubt_our_replica(piece)
+            case m.LookedUp():
+                for piece in self._state.delays.looked_up(event):
+                    self.line_up(piece)
+
+    def _take_due(self, due: list[Found]) -> None:
+        for found in due:
+            row, item = found.row, found.item
+            batch = batch_of(item)
+            piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
+            if not has_no_time(row.due_ms):
+                piece.ready_ms = row.due_ms
+            piece.weight = weight_of(batch)
+            if self._backlog.admit_due(piece):
+                self._sort(piece)
+            elif self._state.delays is not None:
+                self._state.delays.until_needed(piece, self.may_have_run(piece))
+
+    def delays_changed(self, partitions: frozenset[int]) -> None:
+        if self._state.delays is None:
+            return
+        for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
+            self._state.delays.again(piece)
+        # These waited because a reschedule had paused them in the ledger. It may have changed nothing.
+        for piece in self._partitions.take_early(partitions):
+            self.back(piece)
+        self._state.delays.changed(partitions)
+
+    # --- reading on ---------------------------------------------------------------------------------------------
+
+    def read_more(self) -> None:
+        is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
+        room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
+        if self._state.delays is not None:
+            if is_open:
+                self._state.delays.fetch_left(self._backlog.wanted_from_store)
+            self._state.effects.extend(
+                self._state.delays.look(self._state.now_ms, self._state.wall_ms, is_open, room)
+            )
+            room -= self._state.delays.tasks
+            is_open = is_open and self._state.delays.tasks < DEFERRING_MAX
+        if is_open:
+            self._state.effects.extend(
+                self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
+            )

@@ -1,0 +1,66 @@
+"""What the duties of the coordinator share: the clocks, the session, and the places where tasks wait (pure)."""
+
+from __future__ import annotations
+
+import itertools
+
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.backlog import Backlog
+from oncekeeper.node.coordinator.body_room import BodyRoom
+from oncekeeper.node.coordinator.dead_letters import Parking
+from oncekeeper.node.coordinator.delays import Delays
+from oncekeeper.node.coordinator.dependents import Dependents
+from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.forwarding import Forwarding
+from oncekeeper.node.coordinator.in_flight import ClaimedIds, Working
+from oncekeeper.node.coordinator.lanes import Lanes
+from oncekeeper.node.coordinator.limit_gate import LimitGate
+from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.other_apps import OtherApps
+from oncekeeper.node.coordinator.partitions import Partitions
+from oncekeeper.node.coordinator.second_copies import SecondCopies
+from oncekeeper.node.coordinator.settlements import Closings
+from oncekeeper.node.coordinator.stops import Stops
+from oncekeeper.node.coordinator.suspects import Suspects
+
+
+class CoordinatorState:
+    def __init__(self, ledger: LedgerReads, settings: CoordinatorSettings) -> None:
+        self.ledger = ledger
+        self.settings = settings
+        self.now_ms = 0
+        self.wall_ms = 0
+        self.session = 0
+        """The session that is open; 0: none."""
+        self.draining = False
+        self.paused: frozenset[str] = frozenset()
+        """The queues that are paused, or that no live node serves."""
+        self.effects: list[m.Effect] = []
+        """What was decided since the coordinator last returned effects."""
+        self.numbers = itertools.count(1)
+        """For tickets and for work."""
+
+        self.partitions = Partitions(settings)
+        self.lanes = Lanes(settings)
+        self.gate = LimitGate(ledger)
+        self.bodies = BodyRoom(settings.bodies_bytes_max)
+        self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
+        self.copies = SecondCopies(ledger, self.partitions, self.numbers)
+        self.dependents = Dependents(ledger, self.partitions)
+        self.delays: Delays | None = None
+        """None if the log keeps no delayed tasks."""
+        self.forwarding = Forwarding(settings.served, self.numbers)
+        self.other_apps = OtherApps()
+        self.claimed_ids = ClaimedIds()
+        self.working = Working(self.numbers)
+        self.stops = Stops(ledger)
+        self.closings = Closings()
+        self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)
+        self.parking = Parking(self.numbers)
+
+    def set_clocks(self, now_ms: int, wall_ms: int) -> None:
+        self.now_ms, self.wall_ms = now_ms, wall_ms
+        self.gate.set_clocks(now_ms, wall_ms)
+        if self.delays is None and self.settings.delays:  # only now, because it begins at the present time
+            due = DueQueue(DueSettings(), wall_ms)
+            self.delays = Delays(self.partitions, self.numbers, due, self.dependents, self.ledger)
