@@ -42,6 +42,7 @@ TELL_NS = 2_000_000  # how long the ends of quick tasks may wait for the report
 IDLE_S = 60.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_NS_MIN = 500_000
+MEASURE_LONE_NS = 100_000_000  # how often for quick tasks that come one by one: it takes longer than they do
 FULL, IDLE = 0.95, 0.7  # shares of the interpreter's time that all threads use together
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 
@@ -58,6 +59,7 @@ class Pace(msgspec.Struct):
     threads: int = THREAD_CELLS
     share: float = 0.0  # of a thread's time that it computes; 0: unknown
     next_ns: int = 0
+    next_lone_ns: int = 0
 
     def measured(self, busy_ns: int, computed_ns: int, awake: int) -> None:
         """``awake``: how many threads were running tasks that are not slow."""
@@ -121,6 +123,7 @@ class HandlerThreads:
         self._started = 0  # all of them have lower numbers
         self._awake = 0  # threads that run tasks, without those in slow ones
         self._asleep = 0
+        self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._thread_ids: dict[int, int] = {}
         self._batches: dict[int, Batch] = {}  # what each thread works on
@@ -204,8 +207,9 @@ class HandlerThreads:
         """How many threads run tasks."""
         return self._threads - self._asleep
 
-    def _wake(self) -> bool:
-        """Wakes or starts threads, as many as the first batch needs. Needs the lock.
+    def _wake(self, here: int = 0) -> bool:
+        """Wakes or starts threads, as many as the first batch needs. Needs the lock. ``here``: 1 if the caller will
+        take a task itself.
 
         Returns whether some tasks wait that got no thread of their own."""
         while self._queue and not self._queue[0][0].positions:
@@ -216,7 +220,8 @@ class HandlerThreads:
         waiting = len(batch.positions) + len(self._queue) - 1
         # The room may have become smaller than the number of long tasks that run. Short ones do not wait for them.
         room = self._room.tasks if batch.work.is_long else self._room.most
-        needed = min(pace.threads - self._awake, waiting, room - self.running)
+        # Threads that are on their way will take tasks, too. Without them in the count, each would wake the next.
+        needed = min(pace.threads - self._awake, waiting - self._coming - here, room - self.running)
         for _ in range(needed):
             if self._asleep:
                 self._asleep -= 1
@@ -224,6 +229,7 @@ class HandlerThreads:
             elif not self._start():
                 return True
             self._awake += 1
+            self._coming += 1
         return needed < waiting
 
     def _start(self) -> bool:
@@ -244,6 +250,8 @@ class HandlerThreads:
     def _run_thread(self, thread: int) -> None:
         try:
             self._thread_ids[thread] = threading.get_ident()
+            with self._lock:
+                self._coming -= 1
             while self._work(thread):
                 pass
         except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
@@ -256,7 +264,7 @@ class HandlerThreads:
             return False
         batch, pace = found
         now = time.clock_gettime_ns(BOOT_CLOCK)
-        if now < pace.next_ns:
+        if now < pace.next_ns or (now < pace.next_lone_ns and len(batch.ids) == 1 and len(self._queue) == 1):
             self._run(batch, thread)
             return True
         is_first = not pace.next_ns
@@ -266,6 +274,8 @@ class HandlerThreads:
         busy_ns = time.clock_gettime_ns(BOOT_CLOCK) - now
         computed_until, queued_until = thread_times()
         pace.measured(busy_ns - (queued_until - queued), computed_until - computed, self._awake)
+        if ran and not is_first and busy_ns < MEASURE_NS_MIN:
+            pace.next_lone_ns = now + MEASURE_LONE_NS
         if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules
             self.samples[batch.work.handler] = ran, (computed_until - computed) // 1000
         return True
@@ -273,10 +283,12 @@ class HandlerThreads:
     def _next(self, thread: int) -> tuple[Batch, Pace] | None:
         """Returns the batch that this thread continues with. Sleeps while it is not needed. None: the thread ends,
         because it was not needed for long."""
+        was_woken = False
         while True:
             with self._lock:
+                self._coming -= was_woken
                 self._forget_slow(thread)
-                self._wake()
+                self._wake(here=1)
                 if self._queue and self._awake <= self._queue[0][1].threads:
                     return self._queue[0]
                 self._awake -= 1
@@ -288,6 +300,7 @@ class HandlerThreads:
                         self._threads -= 1
                         self._free.append(thread)
                         return None
+            was_woken = True
 
     def _is_woken(self) -> bool:
         try:

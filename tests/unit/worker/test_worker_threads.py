@@ -130,3 +130,15 @@ def test_the_first_task_of_a_process_may_import_modules_and_does_not_say_how_muc
     it.threads.pace("t.act", Mode.RUN).next_ns = 1
     it.submit(b"")
     it.until(lambda: "t.act" in it.threads.samples)
+
+
+def test_tasks_that_come_one_by_one_share_one_thread(tmp_path: Path) -> None:
+    it = Threads(tmp_path)
+    it.threads.pace("t.act", Mode.RUN).threads = 16
+    for number in range(1, 6):
+        it.submit(b"")
+        deadline = time.monotonic() + DEADLINE_S
+        while len(it.ended) < number or it.threads.running:
+            assert time.monotonic() < deadline
+            time.sleep(0.001)
+    assert it.threads._started == 1
