@@ -3,7 +3,8 @@
 A frame is ``length (4 bytes, big endian) | format (1 byte) | body``, where length counts format and body. The body
 is a MessagePack value, and must be one of the messages below: no received bytes can name a class or run code. A
 length is checked against its limit before any of the body is stored. Bytes that cannot be decoded raise
-``Malformed``, and the connection is closed.
+``Malformed``, and the connection is closed. A message may get new fields at its end, with defaults: older programs
+ignore them.
 
 Terms and indices are those of Raft (Ongaro, dissertation, figure 3.1); ``PreVote`` is in its section 9.6. A *token*
 is 16 bytes that identify a forwarded command (origin and sequence), so that a refusal need not repeat the command.
@@ -69,7 +70,11 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     prev_index: Index
     prev_term: Index
     entries: list[tuple[int, bytes]]  # (term, command), for prev_index + 1, prev_index + 2, ...
-    beat: bool  # answer even if there are no entries
+    beat: bool  # answer even if there are no entries, or if they are ``stored``
+    saves: bool = False
+    """The leader is in economy (raft/consensus/economy.py)."""
+    stored: bool = False
+    """The leader has synced these entries, and is a majority together with the receiver."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
@@ -83,6 +88,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     match: Index
     next_index: Index
     learning: bool = False
+    patient: bool = False
+    """The sender need not learn of other nodes' entries at once (raft/consensus/economy.py)."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="s"):

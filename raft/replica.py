@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import secrets
 import sys
@@ -211,6 +212,16 @@ class Replica:
         done, _ = await asyncio.wait([waiting], timeout=timeout_ms / 1000)
         return bool(done) and isinstance(waiting.result(), Applied)
 
+    def want_news(self) -> None:
+        """Asks to learn of other nodes' entries at once, for the next second (raft/consensus/economy.py)."""
+        if self._engine is not None:
+            self._engine.want_news()
+
+    @property
+    def saves(self) -> bool:
+        """Whether entries come steadily, and no voter waits for those of other nodes."""
+        return self._engine is not None and self._engine.saves
+
     # --- called by the engine (raft/consensus/base.py, Host) ----------------------------------------------------
 
     def wake(self) -> None:
@@ -371,7 +382,9 @@ class Replica:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = at
-            self._timer = loop.call_later(max(0.0, at - self._clock()), self._on_timer)
+            # uvloop rounds to milliseconds. A timer that fires early would be set again and again until its time.
+            wait_s = math.ceil(max(0.0, at - self._clock()) * 1000) / 1000
+            self._timer = loop.call_later(wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at = None, float("inf")

@@ -30,6 +30,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.node import Node
+from oncekeeper.raft.consensus.base import Timings
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, HandlerInfo, Work
 
@@ -79,6 +80,10 @@ class RunOptions:
     bursts: bool = False
     """Single tasks are submitted in bursts, so that nodes join them. Without this option that happens in every
     fifth seed."""
+
+    economy: bool = False
+    """The leader begins its economy (raft/consensus/economy.py) also with few entries. Without this option that
+    happens in two of five seeds."""
 
     def has_partner(self, seed: int) -> bool:
         """Whether the run has the limited queue of chaos/simulation/users/partner.py."""
@@ -151,6 +156,9 @@ class World:
         self.crashy = self.random.choice((0.0, 0.01, 0.05))
         """How often a handler kills its worker."""
         self.session_ms, self.margin_ms, self.heartbeat_ms = self.random.choice(SESSIONS)
+
+        is_eager = options.economy or seed % 5 in (1, 3)
+        self.raft_timings = Timings(steady_entries=0, impatient_ms=50) if is_eager else Timings()
 
         # Switches: faults set them, and other actors read them.
         self.healed_s = 0.0

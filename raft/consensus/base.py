@@ -110,7 +110,7 @@ class SnapshotFiles(Protocol):
 
 @dataclass(frozen=True)
 class Timings:
-    """All in milliseconds. A pre-vote comes before each election, so short timeouts do not raise the term."""
+    """Times are in milliseconds. A pre-vote comes before each election, so short timeouts do not raise the term."""
 
     heartbeat_ms: int = 150
     election_ms_min: int = 500
@@ -120,6 +120,14 @@ class Timings:
     hurry_ms_min: int = 30
     hurry_ms_max: int = 120
     """When its link to the leader breaks, a follower asks for pre-votes after a random time between these two."""
+    steady_entries: int = 8
+    """With so many entries between two heartbeats, the leader may begin its economy (raft/consensus/economy.py)."""
+    round_ms: int = 20
+    """In economy, the leader holds messages back for so long at most."""
+    late_ms: int = 4
+    """In economy, all followers get an entry that the helpers have not acknowledged after so long."""
+    impatient_ms: int = 1000
+    """For so long after ``Engine.want_news``, a replica objects to economy."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms * 3 < self.election_ms_min:
@@ -220,6 +228,7 @@ class EngineBase(LibraryCore):
         """How many more times we ask for pre-votes at short intervals, after the link to the leader broke."""
         self._beat_due = False
         self._forward_hold = False
+        self._impatient_until = float("-inf")
         others = {name: PeerNode(name) for name in sorted(voters) if name != ports.node_id}
         self._nodes: dict[str, Node] = dict(others)
         super().__init__(
@@ -253,8 +262,13 @@ class EngineBase(LibraryCore):
         An observer must prove it, too, before it gets a vote. See raft/consensus/election.py."""
         return bool(getattr(self.log, "rejoining", False))
 
+    @property
+    def is_patient(self) -> bool:
+        """Whether this replica agrees to economy (raft/consensus/economy.py)."""
+        return self.clock() >= self._impatient_until and not self.learns
+
     def reply(self, match: int, next_index: int = 0) -> AppendReply:
-        return AppendReply(self.term, match, next_index, self.learns)
+        return AppendReply(self.term, match, next_index, self.learns, self.is_patient)
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         # PySyncObj uses the global random source, with which a simulation could not be repeated.

@@ -92,6 +92,7 @@ class Engine(Elections):
         # The peer may have lost its disk since, and with it the entries that it had acknowledged.
         self._SyncObj__raftMatchIndex[node] = 0
         self._learners.pop(node, None)
+        self._economy.patient.discard(node)  # it may run an older program now
         now = self.clock()
         if self.is_leader:
             self._beat_due = True
@@ -151,7 +152,6 @@ class Engine(Elections):
             SyncObj._onTick(self, 0.0)
             if self.is_leader:
                 self._replicate()
-                self.log.sync()
                 self._ask_successor()
                 if not self._SyncObj__otherNodes and self.commit_index < self.last_index:
                     self.host.wake()  # the only voter: what it has just synced can be committed
@@ -170,7 +170,7 @@ class Engine(Elections):
         if self.stopped:
             return float("inf")
         if self.is_leader:
-            return float(self._SyncObj__newAppendEntriesTime) + TICK
+            return min(float(self._SyncObj__newAppendEntriesTime), self._economy.deadline()) + TICK
         if not self.votes or not self._SyncObj__connectedToAnyone():
             return float("inf")
         return self.election_deadline + TICK
@@ -270,8 +270,9 @@ class Engine(Elections):
         if self.is_leader:
             forwarded, self._forwarded = self._forwarded, []
             self._append_own_term(forwarded)
-            if not self._is_full():
-                self._append_own_term(self.host.take(self.term, self.limits.uncommitted_bytes))
+            if not self._is_full() and (own := self.host.take(self.term, self.limits.uncommitted_bytes)):
+                self._append_own_term(own)
+                self._economy.needed = self.last_index
             return
         leader = self.leader
         if leader is None or leader not in self._SyncObj__connectedNodes or self._forward_hold:
@@ -315,6 +316,9 @@ class Engine(Elections):
                 # Do not refuse it, because the peer would send it again at once. Its proposer will get ``Unknown``.
                 log.error("%s forwarded a command of kind %d, which is unknown: dropped", node.id, command[0])
         self._awaited[node] = self.last_index + len(self._forwarded)  # they will be appended next
+        voters = self._SyncObj__otherNodes
+        if node not in voters or len(voters) > 2:  # the proposer's own answer will not commit them
+            self._economy.needed = self._awaited[node]
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()

@@ -10,14 +10,27 @@ it needs them. When the commit index grows and there is nothing else to send, th
 once, because proposers on the followers are waiting for the commit.
 
 Observers get entries with the heartbeats. Only an observer that waits for the outcome of its own proposal gets them
-at once. Otherwise each command would cost the leader a message to each of fifty observers.
+at once. Otherwise each command would cost the leader a message to each of fifty observers. Under steady
+traffic the leader holds back messages to voters, too (raft/consensus/economy.py).
+
+**A follower that commits by itself.** An entry is committed when a majority has stored it in the term in which it
+was made, whoever learns of that first (Raft dissertation, 3.6.2). An append that is ``stored`` says: the leader has
+synced its log up to the last of these entries, which is of its own term; its list of members is committed, and has
+three voters at most, the receiver among them. The receiver accepts the append only in that term. So when it has
+synced the entries, it knows what the leader would know from its answer: both have them, and every later leader
+needs the vote of one of the two. A list that the leader appends meanwhile changes nothing. It differs by one voter,
+so its majorities contain one of the two as well, and a further list needs this one to be committed, with all
+entries before it. A follower that lost its journal does not count, here as little as at the leader.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import EngineCorrupt, Ports
+from oncekeeper.raft.consensus.economy import Economy
 from oncekeeper.raft.consensus.snapshot_transfer import SnapshotTransfer
 from oncekeeper.raft.messages import APPEND_BYTES, MEMBERS, AppendEntries, AppendReply, StaleTerm
 
@@ -26,16 +39,47 @@ APPENDS_PER_TURN = 8
 ENTRIES_PER_APPEND = 2048
 
 
+class Marks(NamedTuple):
+    """What an append says besides its entries: see AppendEntries."""
+
+    beat: bool
+    stored: bool = False
+
+
+Shared = dict[tuple[int, int, Marks], AppendEntries]
+"""The messages that were made in this step, by first and last index."""
+
+
 class Replication(SnapshotTransfer):
     def __init__(self, ports: Ports) -> None:
         self._ack: tuple[Node, int] | None = None
         """(leader, index): we must acknowledge to this leader that our log equals its log up to this index."""
-        self._told: dict[Node, int] = {}  # the commit index that each peer was last sent
+        self._told: dict[Node, int] = {}  # the commit index that each peer knows from the messages sent to it
         self._reset: dict[Node, tuple[int, float]] = {}
         self._awaited: dict[Node, int] = {}
         """The index of the last entry that each peer has proposed."""
         self._committed_at_beat = 0
+        self._economy = Economy(ports.timings)
+        self._synced_index = 0  # as a leader
+        self._stored_index = 0
+        """As a follower: the entries up to this index are committed as soon as we have synced them."""
+        self._leader_saves = False
+        self._objects = False
         super().__init__(ports)
+
+    @property
+    def saves(self) -> bool:
+        """Whether the cluster is in economy, as far as this replica knows. Then nobody waits for our entries."""
+        return self._economy.is_on or self._leader_saves
+
+    def want_news(self) -> None:
+        """Ends the economy for a while, because somebody here waits for the entries of other nodes.
+
+        The host may call this at any time, also in the middle of a step."""
+        self._impatient_until = self.clock() + self.timings.impatient_ms / 1000
+        if self.saves:
+            self._objects, self._leader_saves = self._leader_saves, False
+            self.host.wake()
 
     # --- follower -----------------------------------------------------------------------------------------------
 
@@ -47,6 +91,7 @@ class Replication(SnapshotTransfer):
         self._follow(node, m.term)
         if m.beat:
             self._forward_hold = False
+        self._leader_saves = m.saves and self.is_patient
         self._SyncObj__leaderCommitIndex = m.commit_index
         if self._ack is not None and self._ack[0] != node:
             self._ack = None
@@ -63,7 +108,10 @@ class Replication(SnapshotTransfer):
             self.send(node, self.reply(0, self._conflict_start(previous)))
             return
         self._take_entries(previous, last, entries)
-        if m.entries or m.beat:
+        commits = m.stored and self.votes
+        if commits:
+            self._stored_index = max(match, self._stored_index)
+        if m.beat or (m.entries and not commits):
             self._ack = (node, max(match, self._ack[1] if self._ack else 0))
         committed = min(m.commit_index, match)
         if committed > self.commit_index:
@@ -115,6 +163,11 @@ class Replication(SnapshotTransfer):
 
         PySyncObj acknowledges without a sync, so a power loss could take entries that the leader has committed."""
         self.log.sync()
+        if self._stored_index > self.commit_index:
+            self.commit_index = self._stored_index
+        if self._objects and self.leader is not None:
+            self._objects = False
+            self._ack = self._ack or (self.leader, 0)
         if self._ack is None:
             return
         node, match = self._ack
@@ -139,6 +192,7 @@ class Replication(SnapshotTransfer):
             and not m.learning
             and node not in self._outgoing
             and self._told.get(node) == self.commit_index
+            and (m.patient or not self._economy.is_on)
         )
 
     def _on_append_reply(self, node: Node, m: AppendReply) -> None:
@@ -149,6 +203,10 @@ class Replication(SnapshotTransfer):
         if node not in self._SyncObj__otherNodes and node not in self._SyncObj__readonlyNodes:
             return  # it was removed, or is not added yet
         now = self.clock()
+        if m.patient:
+            self._economy.patient.add(node)
+        else:
+            self._economy.patient.discard(node)
         matched, following = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
         if m.learning and not self.is_pair():
             # This peer lost its journal, and may have forgotten what it acknowledged to a later leader. So its
@@ -182,16 +240,56 @@ class Replication(SnapshotTransfer):
         self._beat_due = True
 
     def _replicate(self) -> None:
-        """Sends every connected peer what it needs, up to its limit of unsent bytes."""
-        beat, self._beat_due = self._beat_due, False
+        """Sends every connected peer what it needs, up to its limit of unsent bytes, and syncs."""
+        economy, connected = self._economy, self._SyncObj__connectedNodes
+        followers = self._SyncObj__otherNodes & connected
+        are_patient = followers <= economy.patient and not self._outgoing and self.is_patient
+        # A heartbeat tells all peers that the economy has ended, and gives them what was held back.
+        beat, self._beat_due = self._beat_due or (economy.is_on and not are_patient), False
         if beat:
             self._committed_at_beat = self.commit_index
-        shared: dict[tuple[int, int], AppendEntries] = {}
-        for node in self._SyncObj__otherNodes | self._SyncObj__readonlyNodes:
-            if node in self._SyncObj__connectedNodes:
-                self._feed(node, beat, shared)
+            economy.beat(self.last_index, are_patient)
+        shared: Shared = {}
+        if economy.is_on and not beat:
+            self._feed_sparingly(followers, shared)
+        else:
+            for node in followers:
+                self._feed(node, Marks(beat), shared)
+        for node in self._SyncObj__readonlyNodes & connected:
+            self._feed(node, Marks(beat), shared)
+        self._sync_own()
 
-    def _feed(self, node: Node, beat: bool, shared: dict[tuple[int, int], AppendEntries]) -> None:
+    def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
+        """Sends only what somebody waits for, unless it is time for a round."""
+        economy, following, told = self._economy, self._SyncObj__raftNextIndex, self._told
+        commit, last, now = self.commit_index, self.last_index, self.clock()
+        others_needed = (len(self._SyncObj__otherNodes) + 1) // 2
+        helpers = economy.helpers(followers, others_needed, commit, now)
+        is_round = economy.begins_round(now)
+        asks_all = is_round and economy.lacks_answers(commit, last)
+        may_store = others_needed == 1 and commit < last and self._is_settled(self.members[0])
+        if may_store and not helpers and economy.has_quick_disk:
+            self._sync_own()
+        stored = may_store and self._synced_index == last
+        is_owing = commit < last
+        for node in followers:
+            lacks = following[node] <= last
+            helps = node in helpers and following[node] <= economy.needed
+            if is_round or helps or self._awaited.get(node, 0) > told.get(node, 0):
+                asks = asks_all or (stored and lacks and (is_round or bool(helpers)))
+                self._feed(node, Marks(asks, stored), shared)
+            is_owing = is_owing or following[node] <= last or told.get(node, 0) < commit
+        if is_owing:
+            economy.plan_round(now)
+
+    def _sync_own(self) -> None:
+        last, began = self.last_index, self.clock()
+        self.log.sync()
+        if last != self._synced_index:
+            self._synced_index = last
+            self._economy.synced(self.clock() - began)
+
+    def _feed(self, node: Node, marks: Marks, shared: Shared) -> None:
         following = self._SyncObj__raftNextIndex
         votes = node in self._SyncObj__otherNodes
         last = self.last_index
@@ -207,18 +305,17 @@ class Replication(SnapshotTransfer):
             if sent == APPENDS_PER_TURN:
                 self.host.wake()
                 break
-            message = shared.get((index, last)) or self._append_from(index, last, beat)
-            shared[index, last] = message
+            message = shared.get((index, last, marks)) or self._append_from(index, last, marks)
+            shared[index, last, marks] = message
             if not self.send(node, message):
                 break
             following[node] = index + len(message.entries)
+            self._told[node] = last if message.stored else self.commit_index
             sent += 1
-        if not sent and (beat or (votes and self._told.get(node) != self.commit_index)):
-            self._send_empty(node, beat)
-        if sent:
-            self._told[node] = self.commit_index
+        if not sent and (marks.beat or (votes and self._told.get(node, 0) < self.commit_index)):
+            self._send_empty(node, marks.beat)
 
-    def _append_from(self, index: int, last: int, beat: bool) -> AppendEntries:
+    def _append_from(self, index: int, last: int, marks: Marks) -> AppendEntries:
         """Returns a message with entries from ``index`` on, up to ``last`` at most. It can be the heartbeat, too:
         while the cluster is busy, observers get no other.
 
@@ -233,7 +330,9 @@ class Replication(SnapshotTransfer):
                 break
             size += len(command)
             entries.append((term, command))
-        return AppendEntries(self.term, self.commit_index, index - 1, journal[start - 1][2], entries, beat)
+        stored = marks.stored and index + len(entries) > last  # only the last entry is surely of our term
+        previous = index - 1, journal[start - 1][2]
+        return AppendEntries(self.term, self.commit_index, *previous, entries, marks.beat, self.saves, stored)
 
     def _send_empty(self, node: Node, beat: bool) -> None:
         """Sends an append without entries: a heartbeat, or a new commit index."""
@@ -243,9 +342,9 @@ class Replication(SnapshotTransfer):
         previous = self.first_index
         if node not in self._outgoing:
             previous = max(previous, self._SyncObj__raftNextIndex[node] - 1)
-        message = AppendEntries(self.term, self.commit_index, previous, self.entry_term(previous), [], beat)
-        if self.send(node, message):
-            self._told[node] = self.commit_index
+        term = self.entry_term(previous)
+        if self.send(node, AppendEntries(self.term, self.commit_index, previous, term, [], beat, self.saves)):
+            self._told[node] = max(self.commit_index, self._told.get(node, 0))
 
     def _forget_leadership(self) -> None:
         super()._forget_leadership()
@@ -253,3 +352,6 @@ class Replication(SnapshotTransfer):
         self._reset.clear()
         self._awaited.clear()
         self._ack = None
+        self._economy = Economy(self.timings)
+        self._synced_index = self._stored_index = 0
+        self._leader_saves = self._objects = False

@@ -32,7 +32,7 @@ from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import Parts
 from oncekeeper.node.recovery.copied import OldCopy, forget_copied
-from oncekeeper.raft.consensus.base import Limits, Timings
+from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.codec import decode_proposal
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -316,7 +316,7 @@ def build_parts(process: Process) -> Parts:
         members=members_of(addresses),
         data_dir=Path(DATA) / "raft",
         unborn=Path(UNBORN),
-        timings=Timings(),
+        timings=world.raft_timings,
         limits=Limits(compact_entries=world.compact_entries, tail_entries=world.tail_entries),
     )
 

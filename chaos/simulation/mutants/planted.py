@@ -121,6 +121,12 @@ PLANTS = (
         edit(Replica, "barrier", "waiting = self._proposals.barrier()", "return True"),
     ),
     Plant(
+        "two-of-five-commit",
+        "a follower commits what it and the leader have stored, also if there are five voters",
+        edit(Replication, "_feed_sparingly", "others_needed == 1 and ", ""),
+        {"economy": True, "nodes": 5},
+    ),
+    Plant(
         "held-is-granted",
         "a claim of what another session holds is granted",
         edit(claims, "_claimable", "if value.session != command.session:", "if False:"),

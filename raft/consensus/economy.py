@@ -1,0 +1,99 @@
+"""Economy: while entries come steadily and nobody waits for news of them, the leader sends fewer messages.
+
+With small entries, the cost of an entry is that of its messages and syncs. Without economy every follower gets each
+entry, syncs it, answers, and gets a second message with the commit index. But only the proposer waits for it. So in
+economy:
+
+- An entry goes at once only to its proposer, and to as many *helpers* as a majority needs. If their answers are
+  late, all followers get the entry, and another follower becomes a helper.
+- All else waits for the next *round*, at most ``Timings.round_ms``: entries for the other followers, and the commit
+  index for those that have proposed nothing.
+- If the leader and one follower are a majority, and the leader's disk is quick, the leader syncs a follower's entry
+  before it sends it, and says so. Then the follower commits the entry itself, and answers only when it is asked
+  (raft/consensus/replication.py has the argument).
+
+This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
+nothing may learn of a commit up to three rounds later. So there is economy only while all voters are *patient*: a
+node on which somebody waits for the entries of others objects, and that ends the economy at once. Programs that do
+not know economy never say that they are patient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+from typing import Final
+
+from attrs import define, field
+from pysyncobj.node import Node
+
+from oncekeeper.raft.consensus.base import Timings
+
+QUICK_SYNC_S: Final = 0.001
+"""A sync before the send delays the proposer by more than the two messages that it saves, if it takes longer."""
+
+
+@define(eq=False, slots=False)
+class Economy:
+    """What a leader knows and plans for its economy. Each term of office has a new one."""
+
+    _timings: Timings
+
+    is_on = False
+    patient: set[Node] = field(factory=set, init=False)
+    """The followers whose last answer said that they are patient."""
+    needed = 0
+    """The index of the last entry whose commit the leader must learn of at once."""
+    _index_at_beat = inf
+    _order: list[Node] = field(factory=list, init=False)  # the first ones are the helpers
+    _late_at = inf
+    _late_index = 0  # the entry that must be committed by then
+    _round_at = inf
+    _round_index = 0  # the last entry at the last round
+    _sync_s = 0.0
+
+    def beat(self, last: int, are_patient: bool) -> None:
+        """Decides at each heartbeat whether there is economy until the next one."""
+        self.is_on = are_patient and last - self._index_at_beat >= self._timings.steady_entries
+        self._index_at_beat = last
+        self._round_at = self._late_at = inf
+
+    def synced(self, took_s: float) -> None:
+        self._sync_s += 0.1 * (took_s - self._sync_s)
+
+    @property
+    def has_quick_disk(self) -> bool:
+        return self._sync_s < QUICK_SYNC_S
+
+    def helpers(self, followers: Collection[Node], count: int, commit: int, now: float) -> Collection[Node]:
+        """Returns those of the connected followers that must have all entries up to ``needed`` now."""
+        if commit >= self.needed:
+            self._late_at = inf
+            return ()
+        if len(self._order) != len(followers) or any(node not in followers for node in self._order):
+            self._order = sorted(followers, key=lambda node: node.id)
+        if commit >= self._late_index:
+            self._late_at, self._late_index = now + self._timings.late_ms / 1000, self.needed
+        elif now >= self._late_at:
+            self._late_at = inf
+            self._order = self._order[1:] + self._order[:1]
+        return self._order if self._late_at == inf else self._order[:count]
+
+    def begins_round(self, now: float) -> bool:
+        if now < self._round_at:
+            return False
+        self._round_at = inf
+        return True
+
+    def lacks_answers(self, commit: int, last: int) -> bool:
+        """Whether entries of the last round are still not committed. Call it once in each round."""
+        former, self._round_index = self._round_index, last
+        return commit < former
+
+    def plan_round(self, now: float) -> None:
+        """Call it when a message was held back, or an answer is missing."""
+        if self._round_at == inf:
+            self._round_at = now + self._timings.round_ms / 1000
+
+    def deadline(self) -> float:
+        return min(self._round_at, self._late_at)
