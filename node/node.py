@@ -157,7 +157,7 @@ class Node:
         self.notes: dict[str, str] = {}
         self.outputs = TaskOutputs(self.records.add_output)
         self.crash = CrashPoint(config.crash_at)
-        self.settled = SettledWaiters(self.ledger)
+        self.settled = SettledWaiters(self.ledger, self.replica.want_news)
         self._is_log_remote = is_log_remote = not plugin_of(config.log).is_of_one_machine
         self.guard = GenerationGuard(
             self.log,
@@ -270,6 +270,7 @@ class Node:
         self._stop = asyncio.Event()
         self._exit_code = 0
         self._is_removed = False
+        self._saves = False
 
     def _expects(self, handler: str) -> bool:
         return self.deployer is not None and self.deployer.expects(handler)
@@ -658,6 +659,17 @@ class Node:
         if self.coordinator.has_dependents and len(ended := ended_by(result)):
             asyncio.get_running_loop().call_soon(self._feed, m.TasksEnded(ended))
         self.settled.applied()
+        self._look_at_economy(result)
+
+    def _look_at_economy(self, result: Effects) -> None:
+        """Ends the cluster's economy (raft/consensus/economy.py) if tasks wait for the end of others, or if the
+        ledger has decided something that all nodes must follow, such as a pause."""
+        has_decided = any(not isinstance(event, ScheduleChanged) for event in result.events)
+        if has_decided or self.coordinator.has_dependents or self.ledger.limits.charged:
+            self.replica.want_news()
+        if self._saves != self.replica.saves:
+            self._saves = not self._saves
+            asyncio.get_running_loop().call_soon(self._feed, m.EconomyChanged(self._saves))
 
     def _restored(self, index: int) -> None:
         """A leader's snapshot has replaced the ledger's state. The entries that it covers gave no events here, so

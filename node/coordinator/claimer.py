@@ -43,6 +43,9 @@ class Claimer:
         """The proposals without an answer, by number. Numbers grow from one proposal to the next."""
         self._learned: list[PutClass] = []
         self._stuck_look_ms = 0
+        self.saves = False
+        """Whether the cluster is in economy (raft/consensus/economy.py)."""
+        self._next_claim_ms = 0
 
     def propose(self) -> None:
         while self._may_propose and self._propose():
@@ -52,6 +55,8 @@ class Claimer:
         """Yields when something may have changed that it could propose."""
         if self._working:
             yield self._stuck_look_ms
+        if self._closings and not self.tickets:
+            yield self._next_claim_ms
         if self._may_claim:
             yield self._gate.look_ms
 
@@ -69,6 +74,12 @@ class Claimer:
     @property
     def _may_claim(self) -> bool:
         return bool(self._state.session) and not self._state.draining and self._may_propose
+
+    @property
+    def _awaits_claim(self) -> bool:
+        """Whether the settlements should go with the next claim, which will probably come soon."""
+        is_soon = self.saves and self._state.now_ms < self._next_claim_ms
+        return is_soon and self._may_claim and self._closings.are_done
 
     def _propose(self) -> bool:
         """Proposes all that has gathered, in one proposal. Returns False if there was nothing to propose now."""
@@ -93,9 +104,11 @@ class Claimer:
             commands += declared
             commands += self._learned  # the answers do not matter
             self._learned = []
+        if ticket.claims:
+            self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
         # them is answered, as in Nagle's algorithm (RFC 896). But a limit may wait for the end of a task.
-        if commands or not self.tickets or self._ledger.limits.charged:
+        if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():
                 settles.append(Settle(session, settlements))

@@ -121,6 +121,8 @@ class Coordinator:
                 state.stops.add(task_id)
             case m.OthersAsked(known):
                 state.other_apps.answered(known, state.now_ms)
+            case m.EconomyChanged(saves):
+                self._claimer.saves = saves
             case m.Drain():
                 state.draining = True
             case _:

@@ -38,6 +38,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     work_ms: int = 20  # running time of one Work
     work_tasks_max: int = 1_024
     proposals_max: int = 2
+    next_claim_ms: int = (
+        12  # in economy, settlements wait for the next claim until so long after the last one
+    )
     ready_max: int = 65_536  # tasks read and not claimed; beyond, reading pauses
     bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/body_room.py)
     read_max: int = 8_192  # tasks of one read
@@ -209,6 +212,12 @@ class Tick(msgspec.Struct, frozen=True):
     """Time has passed, or the ledger has changed, so waiting tasks may be free to run."""
 
 
+class EconomyChanged(msgspec.Struct, frozen=True):
+    """Whether proposals come steadily, and no node waits for a task's end (raft/consensus/economy.py)."""
+
+    saves: bool
+
+
 class Drain(msgspec.Struct, frozen=True):
     """The node is about to stop: it claims nothing more, and running tasks may finish."""
 
@@ -217,6 +226,7 @@ Event = (
     SessionOpened | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
     | AsideStored | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
+    | EconomyChanged
 )  # fmt: skip
 
 

@@ -102,6 +102,10 @@ class Closings:
         closing.piece.enter(State.SETTLING)
         self._waiting.append(closing)
 
+    @property
+    def are_done(self) -> bool:
+        return all(closing.result is Result.DONE for closing in self._waiting)
+
     def pieces(self) -> list[TaskSlice]:
         return [closing.piece for closing in self._waiting]
 

@@ -86,6 +86,7 @@ class Performer:
     _deaf = False
     _tick_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     _tick_at_ms = 0
+    _look_ms: int | None = field(default=None, init=False)  # may be later than the timer, which is kept then
     _tick_soon = False
 
     def feed(self, *events: m.Event) -> None:
@@ -230,7 +231,7 @@ class Performer:
     def _arm_tick(self) -> None:
         if self._deaf:
             return  # the coordinator stands still, so what is due would stay due, and the timer fire again at once
-        at_ms = self._coordinator.next_look_ms()
+        at_ms = self._look_ms = self._coordinator.next_look_ms()
         if at_ms is None or (self._tick_timer is not None and self._tick_at_ms <= at_ms):
             return
         if self._tick_timer is not None:
@@ -241,7 +242,10 @@ class Performer:
 
     def _timer_fired(self) -> None:
         self._tick_timer = None
-        self.feed(m.Tick())
+        if self._look_ms is not None and self._look_ms <= self._clock.lease_ms():
+            self.feed(m.Tick())
+        else:
+            self._arm_tick()
 
 
 def _granted(effect: m.Propose, answers: tuple[Answer, ...]) -> Iterator[TaskSlice]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.raft.ledger.commands import Outcome
@@ -14,14 +15,17 @@ POLL_MS = 20
 
 
 class SettledWaiters:
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: Ledger, want_news: Callable[[], None]) -> None:
+        """``want_news`` asks the cluster to hold back no settlement for a while."""
         self._ledger = ledger
+        self._want_news = want_news
         self._waiters: dict[TaskId, list[asyncio.Future[bool]]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def applied(self) -> None:
         """Call this when the ledger has changed."""
         if self._waiters and self._timer is None:
+            self._want_news()
             self._timer = asyncio.get_running_loop().call_later(POLL_MS / 1000, self._wake)
 
     def _wake(self) -> None:
@@ -40,6 +44,7 @@ class SettledWaiters:
         """Waits until the task is executed, dead or cancelled. Returns False if it is not after ``timeout_ms``."""
         if self._has_ended(task_id):
             return True
+        self._want_news()
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiters = self._waiters.setdefault(task_id, [])
         waiters.append(waiter)
