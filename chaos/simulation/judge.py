@@ -52,6 +52,7 @@ class Judge(RunRecord):
         super().__init__(scheduler)
         self.lives: dict[TaskId, TaskLife] = {}
         self.canonical: dict[int, bytes] = {}
+        self._synced: dict[str, dict[int, int]] = {}  # by node and term: the highest index
         self.highest = 0
         self.last_id = 0
         """The highest number that was given out as an id."""
@@ -88,6 +89,20 @@ class Judge(RunRecord):
         return life
 
     # --- the ledger's log ---------------------------------------------------------------------------------------
+
+    def synced(self, node: str, index: int, term: int) -> None:
+        """The node's journal is synced up to an entry with this index and term."""
+        ends = self._synced.setdefault(node, {})
+        ends[term] = max(index, ends.get(term, 0))
+
+    def committed(self, node: str, index: int, term: int, voters: int) -> None:
+        """Checks that a majority has synced the entry. A fault rarely comes at the moment that would lose it."""
+        holders = sum(
+            any(end >= index for later, end in ends.items() if later >= term)
+            for ends in self._synced.values()
+        )
+        if 2 * holders <= voters:
+            self.violated(11, f"{node} applies index {index}, which {holders} of {voters} voters have synced")
 
     def applied(
         self, node: str, index: int, payload: bytes, effects: c.Effects, ledger: Ledger, life: int

@@ -157,8 +157,10 @@ class World:
         """How often a handler kills its worker."""
         self.session_ms, self.margin_ms, self.heartbeat_ms = self.random.choice(SESSIONS)
 
-        is_eager = options.economy or seed % 5 in (1, 3)
-        self.raft_timings = Timings(steady_entries=0, impatient_ms=50) if is_eager else Timings()
+        self.raft_timings = Timings()
+        if options.economy or seed % 5 in (1, 3):
+            # Runs are full of things that end the economy. With 0 it goes on all the same.
+            self.raft_timings = Timings(steady_entries=0, impatient_ms=50 if seed % 5 == 3 else 0)
 
         # Switches: faults set them, and other actors read them.
         self.healed_s = 0.0

@@ -39,14 +39,14 @@ APPENDS_PER_TURN = 8
 ENTRIES_PER_APPEND = 2048
 
 
-class Marks(NamedTuple):
+class Flags(NamedTuple):
     """What an append says besides its entries: see AppendEntries."""
 
     beat: bool
     stored: bool = False
 
 
-Shared = dict[tuple[int, int, Marks], AppendEntries]
+Shared = dict[tuple[int, int, Flags], AppendEntries]
 """The messages that were made in this step, by first and last index."""
 
 
@@ -254,9 +254,9 @@ class Replication(SnapshotTransfer):
             self._feed_sparingly(followers, shared)
         else:
             for node in followers:
-                self._feed(node, Marks(beat), shared)
+                self._feed(node, Flags(beat), shared)
         for node in self._SyncObj__readonlyNodes & connected:
-            self._feed(node, Marks(beat), shared)
+            self._feed(node, Flags(beat), shared)
         self._sync_own()
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
@@ -277,7 +277,7 @@ class Replication(SnapshotTransfer):
             helps = node in helpers and following[node] <= economy.needed
             if is_round or helps or self._awaited.get(node, 0) > told.get(node, 0):
                 asks = asks_all or (stored and lacks and (is_round or bool(helpers)))
-                self._feed(node, Marks(asks, stored), shared)
+                self._feed(node, Flags(asks, stored), shared)
             is_owing = is_owing or following[node] <= last or told.get(node, 0) < commit
         if is_owing:
             economy.plan_round(now)
@@ -289,7 +289,7 @@ class Replication(SnapshotTransfer):
             self._synced_index = last
             self._economy.synced(self.clock() - began)
 
-    def _feed(self, node: Node, marks: Marks, shared: Shared) -> None:
+    def _feed(self, node: Node, flags: Flags, shared: Shared) -> None:
         following = self._SyncObj__raftNextIndex
         votes = node in self._SyncObj__otherNodes
         last = self.last_index
@@ -305,17 +305,17 @@ class Replication(SnapshotTransfer):
             if sent == APPENDS_PER_TURN:
                 self.host.wake()
                 break
-            message = shared.get((index, last, marks)) or self._append_from(index, last, marks)
-            shared[index, last, marks] = message
+            message = shared.get((index, last, flags)) or self._append_from(index, last, flags)
+            shared[index, last, flags] = message
             if not self.send(node, message):
                 break
             following[node] = index + len(message.entries)
             self._told[node] = last if message.stored else self.commit_index
             sent += 1
-        if not sent and (marks.beat or (votes and self._told.get(node, 0) < self.commit_index)):
-            self._send_empty(node, marks.beat)
+        if not sent and (flags.beat or (votes and self._told.get(node, 0) < self.commit_index)):
+            self._send_empty(node, flags.beat)
 
-    def _append_from(self, index: int, last: int, marks: Marks) -> AppendEntries:
+    def _append_from(self, index: int, last: int, flags: Flags) -> AppendEntries:
         """Returns a message with entries from ``index`` on, up to ``last`` at most. It can be the heartbeat, too:
         while the cluster is busy, observers get no other.
 
@@ -330,9 +330,9 @@ class Replication(SnapshotTransfer):
                 break
             size += len(command)
             entries.append((term, command))
-        stored = marks.stored and index + len(entries) > last  # only the last entry is surely of our term
+        stored = flags.stored and index + len(entries) > last  # only the last entry is surely of our term
         previous = index - 1, journal[start - 1][2]
-        return AppendEntries(self.term, self.commit_index, *previous, entries, marks.beat, self.saves, stored)
+        return AppendEntries(self.term, self.commit_index, *previous, entries, flags.beat, self.saves, stored)
 
     def _send_empty(self, node: Node, beat: bool) -> None:
         """Sends an append without entries: a heartbeat, or a new commit index."""

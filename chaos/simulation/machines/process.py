@@ -245,11 +245,30 @@ class SimulatedRestoreNote:
 
 
 class WatchedReplica(Replica):
-    """A replica that tells waiting faults when the node proposes a heartbeat."""
+    """A replica that tells waiting faults when the node proposes a heartbeat, and the judge what it has synced and
+    takes for committed."""
 
     def __init__(self, process: Process, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._process = process
+
+    async def start(self) -> None:
+        await super().start()
+        assert self._engine is not None
+        journal, sync = self._engine.log, self._engine.log.sync
+
+        def watched_sync() -> None:
+            sync()
+            self._process.world.judge.synced(self.config.node_id, *journal[-1][1:])
+
+        journal.sync = watched_sync  # type: ignore[method-assign]
+        watched_sync()
+
+    def applied(self, index: int, term: int, command: bytes, result: object) -> None:
+        assert self._engine is not None
+        voters = min(len(members.voters) for members in self._engine.lists_from(index - 1))
+        self._process.world.judge.committed(self.config.node_id, index, term, voters)
+        super().applied(index, term, command, result)
 
     async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome:
         world = self._process.world

@@ -123,8 +123,17 @@ PLANTS = (
     Plant(
         "two-of-five-commit",
         "a follower commits what it and the leader have stored, also if there are five voters",
-        edit(Replication, "_feed_sparingly", "others_needed == 1 and ", ""),
+        edit(Replication, "_on_append", "commits = m.stored and", "commits = m.saves and"),
         {"economy": True, "nodes": 5},
+    ),
+    Plant(
+        "stored-before-the-sync",
+        "a leader tells a follower that it has stored an entry, and has not synced it",
+        several(
+            edit(Replication, "_sync_own", "self.log.sync()", "self._economy.is_on or self.log.sync()"),
+            edit(Replication, "_replicate", "economy.beat(", "self.log.sync()\n        economy.beat("),
+        ),
+        {"economy": True, "nodes": 3},
     ),
     Plant(
         "held-is-granted",

@@ -134,7 +134,7 @@ def test_4_a_follower_acknowledges_only_what_is_synced():
     send = node.engine.links.send
     node.engine.links.send = lambda peer, message: seen.append(node.journal.dirty) or send(peer, message)
     node.step()
-    assert replies(node) == [AppendReply(1, 2, 0)]
+    assert replies(node) == [AppendReply(1, 2, 0, patient=True)]
     assert seen == [False]
 
 
@@ -228,7 +228,7 @@ def test_6_a_resent_snapshot_is_acknowledged_and_ignored():
     node.engine.receive("n2", SnapshotChunk(1, 30, 10, 1, 4, 0, 0, b"old!"))
     node.step()
     assert (node.engine.applied_index, node.machine.counts, node.restores) == (30, before, [])
-    assert replies(node) == [AppendReply(1, 10, 0)]
+    assert replies(node) == [AppendReply(1, 10, 0, patient=True)]
 
 
 def test_6_entries_that_overtake_a_snapshot_being_stored_win():
