@@ -152,6 +152,14 @@ class Run:
             time.sleep(0.05)
         return found
 
+    def until_each(self, count: int) -> None:
+        """Like ``until``, but a task that ran twice counts once. Otherwise the last ones would seem lost."""
+        while True:
+            numbers = [number for number, _, _ in self.effects()]
+            wanted = count + len(numbers) - len(set(numbers))
+            if len(numbers) >= wanted or self.until(wanted) < wanted:
+                return
+
 
 @contextmanager
 def prepared(setup: Setup, place: Path, peers: Path, redis: str | None) -> Iterator[Run]:

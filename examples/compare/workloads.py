@@ -127,7 +127,7 @@ def links(run: Run, count: int = 1_000) -> dict[str, float]:
     for turn in range(3):
         run.until(STEPS * count * (1 + turn) // 5)
         run.kill(turn)
-    run.until(STEPS * count)
+    run.until_each(STEPS * count)
     found = Counter(number for number, _, _ in run.effects())
     times = [started for _, _, started in run.effects()]
     return {
