@@ -49,43 +49,43 @@ RELEASE: Final = version("oncekeeper")
 
 
 class LocalNodeApi:
-    def __init__(self, service: Node, history: HistoryDatabase | None = None) -> None:
-        self._service = service
+    def __init__(self, node: Node, history: HistoryDatabase | None = None) -> None:
+        self._node = node
         self.history = history
-        self.ledger = service.ledger
-        self.records = cast(HistoryStore, service.records)  # HTTP is served on real parts only
-        self.counts = service.counts
-        self.ring = service.parts.ring
-        self.peers = service.parts.roster.http
-        self.barrier = service.barrier
-        self.stop = service.stop_task
-        self.delays_changed = service.delays.changed
-        self.wait_settled = service.settled.wait
-        self.printed = service.outputs.of
+        self.ledger = node.ledger
+        self.records = cast(HistoryStore, node.records)  # HTTP is served on real parts only
+        self.counts = node.counts
+        self.ring = node.parts.ring
+        self.peers = node.parts.roster.http
+        self.barrier = node.barrier
+        self.stop = node.stop_task
+        self.delays_changed = node.delays.changed
+        self.wait_settled = node.settled.wait
+        self.printed = node.outputs.of
         self.watch = StallWatch(
             self,
-            service.coordinator,
-            service.counts,
-            service.pools.at_work,
-            service.config.stall_ms,
+            node.coordinator,
+            node.counts,
+            node.pools.at_work,
+            node.config.stall_ms,
             self.look_at_outbox,
         )
 
     @property
     def identity(self) -> NodeIdentity:
-        service, config = self._service, self._service.config
+        node, config = self._node, self._node.config
         return NodeIdentity(
             node=config.node_id,
             cluster_id=config.cluster_id,
-            incarnation=service.incarnation,
+            incarnation=node.incarnation,
             version=RELEASE,
             pid=os.getpid(),
-            started_ms=service.started_ms,
+            started_ms=node.started_ms,
             app=config.app,
             app_dir=str(config.app_dir),
             data_dir=str(config.data_dir),
             log=config.log,
-            partitions=service.log.partitions,
+            partitions=node.log.partitions,
             raft=str(config.raft),
             http=str(config.http),
             session_timeout_ms=config.session_timeout_ms,
@@ -94,36 +94,34 @@ class LocalNodeApi:
 
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
-        return self._service.pools.handlers
+        return self._node.pools.handlers
 
     @property
     def pulled(self) -> PulledTasks:
-        return self._service.pools.pulled
+        return self._node.pools.pulled
 
     @property
     def deploys(self) -> Deploys | None:
-        return self._service.deployer
+        return self._node.deployer
 
     @property
     def handler_stats(self) -> Mapping[str, HandlerStats]:
-        return self._service.pools.stats().handlers
+        return self._node.pools.stats().handlers
 
     @property
     def members(self) -> tuple[int, Members]:
-        return self._service.replica.members
+        return self._node.replica.members
 
     @property
     def heard_members(self) -> tuple[int, Members]:
-        return self._service.replica.heard_members
+        return self._node.replica.heard_members
 
     @property
     def keeps_members(self) -> bool:
-        return self._service.parts.roster.is_kept()
+        return self._node.parts.roster.is_kept()
 
     async def change_members(self, change: MembersChange, timeout_ms: int) -> None:
-        outcome = await self._service.replica.propose(
-            encode_change(change), timeout_ms=timeout_ms, kind=MEMBERS
-        )
+        outcome = await self._node.replica.propose(encode_change(change), timeout_ms=timeout_ms, kind=MEMBERS)
         if isinstance(outcome, ProposalRefused):
             raise Unavailable(outcome.reason)
         if isinstance(outcome, Unknown):
@@ -131,28 +129,28 @@ class LocalNodeApi:
 
     @property
     def takes_work(self) -> bool:
-        return self._service.takes_work
+        return self._node.takes_work
 
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
-        if self._service.fitness.is_log_silent:  # people and Prometheus need an answer most of all now
+        if self._node.fitness.is_log_silent:  # people and Prometheus need an answer most of all now
             raise LogUnusable("it does not answer")
-        return await self._service.log.look(work)
+        return await self._node.log.look(work)
 
     def flow(self) -> FlowStatus:
-        service = self._service
-        lanes = service.coordinator.lanes
-        times = {name: lanes.learned.explained(name) for name in service.pools.handlers}
-        return FlowStatus(dict(service.parts.slots), lanes.by_queue(), times)
+        node = self._node
+        lanes = node.coordinator.lanes
+        times = {name: lanes.learned.explained(name) for name in node.pools.handlers}
+        return FlowStatus(dict(node.parts.slots), lanes.by_queue(), times)
 
     def local_status(self) -> LocalStatus:
-        service = self._service
-        replica = service.replica.status()
-        views = service.coordinator.partition_views()
-        keeper = service.session
-        runs = service.deployer.runs if service.deployer is not None else None
+        node = self._node
+        replica = node.replica.status()
+        views = node.coordinator.partition_views()
+        keeper = node.session
+        runs = node.deployer.runs if node.deployer is not None else None
         return LocalStatus(
-            node=service.config.node_id,
-            incarnation=service.incarnation,
+            node=node.config.node_id,
+            incarnation=node.incarnation,
             session=keeper.session,
             role=replica.role,
             # An observer does not notice that the leader is gone.
@@ -160,98 +158,96 @@ class LocalNodeApi:
             term=replica.term,
             applied_index=replica.applied_index,
             last_index=replica.last_index,
-            lease_left_ms=keeper.lease.left_ms(self._service.clock.lease_ms()),
-            takes_work=service.takes_work,
+            lease_left_ms=keeper.lease.left_ms(self._node.clock.lease_ms()),
+            takes_work=node.takes_work,
             pid=os.getpid(),
             partitions=msgspec.convert(views, tuple[PartitionStatus, ...], from_attributes=True),
-            running=service.coordinator.running_tasks,
-            tasks_settled=service.coordinator.settled_tasks,
-            ledger_version=service.ledger.version,
-            ledger_version_known=service.ledger.speaks,
+            running=node.coordinator.running_tasks,
+            tasks_settled=node.coordinator.settled_tasks,
+            ledger_version=node.ledger.version,
+            ledger_version_known=node.ledger.speaks,
             workers=self._worker_counts(),
             refused=dict(replica.refused),
             notes=self._notes(),
-            queues=tuple(sorted(service.config.served_queues)),
+            queues=tuple(sorted(node.config.served_queues)),
             code=f"{runs.code} ({runs.number})" if runs is not None else "",
-            unserved=tuple(sorted(service.coordinator.unserved_queues)),
-            keys=tuple(service.parts.ring.ids),
-            encrypts=service.parts.ring.writes,
-            schedule_keys=tuple(sorted(schedule_keys(service.ledger))),
-            clock_ms=service.clock.wall_ms(),
+            unserved=tuple(sorted(node.coordinator.unserved_queues)),
+            keys=tuple(node.parts.ring.ids),
+            encrypts=node.parts.ring.writes,
+            schedule_keys=tuple(sorted(schedule_keys(node.ledger))),
+            clock_ms=node.clock.wall_ms(),
             stalls=self.watch.stalls,
-            lacks=service.fitness.lacks or ("log" if service.guard.lacks_log else ""),
+            lacks=node.fitness.lacks or ("log" if node.guard.lacks_log else ""),
         )
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
-        return await self._service.pools.outbox.look(timeout_s) if self._service.pools.handlers else None
+        return await self._node.pools.outbox.look(timeout_s) if self._node.pools.handlers else None
 
     def _worker_counts(self) -> dict[str, int]:
-        stats = self._service.pools.stats()
+        stats = self._node.pools.stats()
         counts = {"restarts": stats.restarts, "busy": sum(worker.tasks > 0 for worker in stats.workers)}
         for worker in stats.workers:
             counts[worker.kind] = counts.get(worker.kind, 0) + 1
         return counts
 
     def _notes(self) -> tuple[str, ...]:
-        service = self._service
-        trouble = [service.records.trouble] if service.records.trouble else []
-        if service.parts.shipping is not None and service.parts.shipping.trouble:
-            trouble.append(service.parts.shipping.trouble)
-        if service.parts.ring.trouble:
-            trouble.append(service.parts.ring.trouble)
-        if service.pools.stats().doubts_dropped:
+        node = self._node
+        trouble = [node.records.trouble] if node.records.trouble else []
+        if node.parts.shipping is not None and node.parts.shipping.trouble:
+            trouble.append(node.parts.shipping.trouble)
+        if node.parts.ring.trouble:
+            trouble.append(node.parts.ring.trouble)
+        if node.pools.stats().doubts_dropped:
             trouble.append(
                 "too many tasks were in doubt at once: if this node is killed now, a person may be asked about "
                 "tasks that never started; a restart mends it"
             )
-        if service.log.trouble:
-            trouble.append(service.log.trouble)
-        return (*service.notes.values(), *trouble)
+        if node.log.trouble:
+            trouble.append(node.log.trouble)
+        return (*node.notes.values(), *trouble)
 
     async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
         if any(isinstance(command, AllocateIds) for command in commands):
-            await self._service.until_ids_are_safe(timeout_ms)
-        return (await self._service.requests.propose(commands, timeout_ms)).answers
+            await self._node.until_ids_are_safe(timeout_ms)
+        return (await self._node.requests.propose(commands, timeout_ms)).answers
 
     async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         try:
-            return await self._service.pools.questions.validate(handler, bodies)
+            return await self._node.pools.questions.validate(handler, bodies)
         except WorkerStartError as error:  # for example, the lease has ended and all workers were killed
             raise Unavailable(str(error)) from error
 
     async def check(self, work: Work) -> Part:
-        return await self._service.pools.questions.ask(work)
+        return await self._node.pools.questions.ask(work)
 
     async def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         # Only new submissions are appended here. If two clients submit the same key at the same moment,
         # ``append_new`` stores only the first of the tasks.
-        appended = await self._service.log.run(
+        appended = await self._node.log.run(
             lambda log: log.append_new(batches)[0] if isinstance(log, KeyedLog) else log.append(batches)
         )
-        self._service.parts.wake.wake({place.partition for place in appended})
+        self._node.parts.wake.wake({place.partition for place in appended})
         return appended
 
     async def ask_peer(
         self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = 1500
     ) -> PeerAnswer:
-        answer: PeerAnswer = await self._service.parts.ask_peer(
-            node, method, path, body, timeout_ms=timeout_ms
-        )
+        answer: PeerAnswer = await self._node.parts.ask_peer(node, method, path, body, timeout_ms=timeout_ms)
         return answer
 
     def skip(self, partition: int) -> bool:
-        group = self._service.log.group
+        group = self._node.log.group
         return group is not None and group.skip(partition)
 
     def where(self, task_id: TaskId) -> str:
         if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled"):
             return ""
-        does = self._service.coordinator.where(task_id)
-        node = f"Node {self._service.config.node_id}"
-        sentences = [f"{node} {does}."] if does else []
+        does = self._node.coordinator.where(task_id)
+        who = f"Node {self._node.config.node_id}"
+        sentences = [f"{who} {does}."] if does else []
         if stall := self.watch.stall_of(task_id):
-            sentences.append(f"{node} finds that it is stuck. {'. '.join(told(stall))}")
+            sentences.append(f"{who} finds that it is stuck. {'. '.join(told(stall))}")
         return " ".join(sentences)
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
-        return self._service.pools.progress(task_id) if self._service.config.app else None
+        return self._node.pools.progress(task_id) if self._node.config.app else None

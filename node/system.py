@@ -324,18 +324,18 @@ async def run_node(config: NodeConfig) -> int:
     os.environ["ONCEKEEPER_CLUSTER"] = str(config.cluster_dir)  # for handlers that submit
     _log.info("node %s, pid %d, of cluster %s", config.node_id, os.getpid(), config.cluster_id)
     secret, tls = read_secret(config.cluster_dir), load_tls(config)
-    service = Node(real_parts(config, secret, tls, umask))
-    node = LocalNodeApi(service, history_database(config))
-    http = http_server(node, config, secret, tls)
+    node = Node(real_parts(config, secret, tls, umask))
+    api = LocalNodeApi(node, history_database(config))
+    http = http_server(api, config, secret, tls)
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(service.callback_failed)
+    loop.set_exception_handler(node.callback_failed)
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, service.stop)
-    watching = loop.create_task(node.watch.run(service.clock.lease_ms, service.clock.wall_ms))
+        loop.add_signal_handler(number, node.stop)
+    watching = loop.create_task(api.watch.run(node.clock.lease_ms, node.clock.wall_ms))
     writing = loop.create_task(WriterStarter(config.cluster_dir, config.cluster_id).run())
     code = 1
     with contextlib.suppress(asyncio.CancelledError):
-        code = await service.run(http)
+        code = await node.run(http)
     watching.cancel()
     writing.cancel()
     await asyncio.wait((writing,))

@@ -158,8 +158,8 @@ class _Site:
 
     @property
     def working(self) -> list[Node]:
-        services = (each.service for each in self.nodes.processes.values() if each.alive)
-        return [service for service in services if service is not None and service.takes_work]
+        nodes = (each.node for each in self.nodes.processes.values() if each.alive)
+        return [node for node in nodes if node is not None and node.takes_work]
 
     @property
     def has_refused(self) -> bool:
@@ -276,8 +276,8 @@ class _Run:
 
     def _pause(self, site: _Site, *, is_paused: bool) -> None:
         process = site.nodes.processes["n2"]
-        if process.alive and process.service is not None:
-            work = process.service.requests.propose((PutQueue(OTHER_QUEUE, is_paused),))
+        if process.alive and process.node is not None:
+            work = process.node.requests.propose((PutQueue(OTHER_QUEUE, is_paused),))
             process.loop.enter(process.loop.create_task, work)
         self._wait(lambda: False, STEP_S)
 
@@ -327,7 +327,7 @@ class _Run:
         """Returns the tasks of the log that have had no effect, and do not wait for a person."""
         items = (item for at in range(PARTITIONS) for item in self.programs.read(at, 0, 1 << 30, 1 << 30))
         ids = [each for item in items if isinstance(item, Fetched) for each in item.batch.ids]
-        ledgers = [service.ledger for service in self.second.working]
+        ledgers = [node.ledger for node in self.second.working]
         return [
             each
             for each in ids
@@ -341,17 +341,17 @@ class _Run:
 
         def step() -> bool:
             process = site.nodes.processes[self.scheduler.random.choice(site.world.first)]
-            if process.alive and process.service is not None:
-                work = self._submit_numbered(process.service)
+            if process.alive and process.node is not None:
+                work = self._submit_numbered(process.node)
                 process.loop.enter(process.loop.create_task, work)
             return until is not None and until()
 
         self._wait(step, span_s if until is None else 5.0)
 
-    async def _submit_numbered(self, service: Node) -> None:
+    async def _submit_numbered(self, node: Node) -> None:
         with contextlib.suppress(Unavailable, OutcomeUnknown):
-            await service.until_ids_are_safe(500)
-            (answer,) = (await service.requests.propose((AllocateIds(2),), 500)).answers
+            await node.until_ids_are_safe(500)
+            (answer,) = (await node.requests.propose((AllocateIds(2),), 500)).answers
             if isinstance(answer, Allocated):
                 ids = Ids(((answer.start, answer.count),))
                 self.given.update(cast(Iterator[int], ids))

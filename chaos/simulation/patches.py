@@ -63,14 +63,14 @@ def _die() -> None:
     raise Killed
 
 
-_service_fatal = Node._fatal
+_node_fatal = Node._fatal
 
 
-def _fatal(service: Node, error: BaseException) -> None:
+def _fatal(node: Node, error: BaseException) -> None:
     """Records the error that stops a node, and then stops it as usual."""
     process = current.loop.process
     process.service_failed(error)
-    _service_fatal(service, error)
+    _node_fatal(node, error)
 
 
 def _library_clock() -> float:

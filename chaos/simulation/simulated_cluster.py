@@ -188,12 +188,12 @@ class SimulatedCluster:
         self.scheduler.after(LOOK_S, self.world.driver, self._look, now)
 
     def _caught_up(self) -> bool:
-        services = [each.service for each in self.processes.values()]
-        if not all(each.alive for each in self.processes.values()) or not all(services):
+        nodes = [each.node for each in self.processes.values()]
+        if not all(each.alive for each in self.processes.values()) or not all(nodes):
             return False
         if self.log.committed() != self.log.ends() or self._kept():
             return False
-        ledgers = {(s.ledger.applied_index, s.ledger.version) for s in services if s is not None}
+        ledgers = {(s.ledger.applied_index, s.ledger.version) for s in nodes if s is not None}
         return len(ledgers) == 1 and (not self.world.upgrades or ledgers.pop()[1] == NEWEST)
 
     def _kept(self) -> list[Delayed]:
@@ -223,10 +223,10 @@ class SimulatedCluster:
         if not rows:
             return
         for process in self.processes.values():
-            if process.alive and (service := process.service) is not None and service._leads():
+            if process.alive and (node := process.node) is not None and node._leads():
                 self._searched_for |= rows
                 self.judge.reached.add("the leader searches for a row")
-                self.scheduler.after(0.0, process.loop, process.loop.enter, _search, service)
+                self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
 
     def _was_stored_after_its_turn(self, row: Delayed) -> bool:
         """Whether the row has the time of its message, though its tasks were enqueued by an earlier time."""
@@ -257,7 +257,7 @@ class SimulatedCluster:
             self.judge.violated(SCHEDULES, text)
             return
         ledgers = {
-            name: (each.service.ledger.applied_index, each.service.ledger.version) if each.service else None
+            name: (each.node.ledger.applied_index, each.node.ledger.version) if each.node else None
             for name, each in self.processes.items()
         }
         behind = {
@@ -276,8 +276,8 @@ class SimulatedCluster:
     def _judge(self) -> None:
         judge = self.judge
         for name, process in self.processes.items():
-            assert process.service is not None
-            ledger = process.service.ledger
+            assert process.node is not None
+            ledger = process.node.ledger
             if ledger.applied_index < judge.highest:
                 text = f"{name} applied up to {ledger.applied_index}, and {judge.highest} was applied before"
                 judge.violated(11, text)
@@ -329,8 +329,8 @@ class SimulatedCluster:
             judge.violated(2, f"{len(twice)} ids of the lost time were given out again", *twice[:8])
 
 
-def _search(service: Node) -> None:
-    service._spawn(service._delay_cleaner.sweep())
+def _search(node: Node) -> None:
+    node._spawn(node._delay_cleaner.sweep())
 
 
 def _crc(text: str) -> int:

@@ -102,7 +102,7 @@ class NodeIncarnation(Protocol):
 
     name: str
     loop: ProcessLoop
-    service: Node | None
+    node: Node | None
     on_wake: Callable[[frozenset[int] | None], None] | None
 
     @property
@@ -231,9 +231,9 @@ class World:
         """Returns how long the node may still work in this session, by its own clock; 0 if it has stopped its
         work."""
         process = self.processes.get(node)
-        if process is None or not process.alive or process.service is None:
+        if process is None or not process.alive or process.node is None:
             return 0
-        keeper = process.service.session
+        keeper = process.node.session
         return keeper.lease.left_ms(self.clocks[node].lease_ms()) if keeper.session == session else 0
 
     # --- events, which faults wait for --------------------------------------------------------------------------

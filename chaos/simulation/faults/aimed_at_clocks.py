@@ -69,8 +69,8 @@ class AimedAtClocks(Strikes):
 
         def leave() -> None:
             process = self._process(self._name())
-            if process is not None and process.service is not None:
-                process.loop.enter(process.service.stop)
+            if process is not None and process.node is not None:
+                process.loop.enter(process.node.stop)
             if world.scheduler.now < until - 1.5:
                 world.scheduler.after(0.7 + self.random.random(), world.driver, leave)
 

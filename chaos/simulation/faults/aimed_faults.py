@@ -277,9 +277,9 @@ class AimedFaults(Strikes):
         refuse any of them."""
         name = self._leader()
         process = self._process(name)
-        if process is None or process.service is None:
+        if process is None or process.node is None:
             return
-        node, judge = LocalNodeApi(process.service), self.world.judge
+        node, judge = LocalNodeApi(process.node), self.world.judge
 
         async def ask() -> None:
             try:

@@ -187,8 +187,8 @@ class RandomFaults(AimedFaults, AimedAtEvidence, AimedAtClocks):
 
     def _stop(self, until: float) -> None:
         process = self._process(self._name())
-        if process is not None and process.service is not None:
-            process.loop.enter(process.service.stop)
+        if process is not None and process.node is not None:
+            process.loop.enter(process.node.stop)
 
     def _pause(self, until: float) -> None:
         self._hold(self._name(), until)

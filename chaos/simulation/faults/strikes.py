@@ -26,9 +26,9 @@ class Strikes:
     def _leader(self) -> str:
         """Returns the leader; if two nodes think that they lead, the one that was elected later."""
         leaders = [
-            (process.service.replica.status().term, name)
+            (process.node.replica.status().term, name)
             for name, process in self.nodes.processes.items()
-            if process.alive and process.service is not None and process.service.replica.is_leader
+            if process.alive and process.node is not None and process.node.replica.is_leader
         ]
         return max(leaders)[1] if leaders else self._name()
 

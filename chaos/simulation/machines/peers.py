@@ -38,7 +38,7 @@ async def ask(
         peer.loop.create_task(respond(peer))
 
     async def respond(peer: NodeIncarnation) -> None:
-        if peer.service is not None:
+        if peer.node is not None:
             told = await _route(peer, path, body)
             scheduler.after(back.latency_s, world.driver, depart, told)
 
@@ -60,12 +60,12 @@ async def ask(
 
 async def _route(peer: NodeIncarnation, path: str, body: Any) -> PeerAnswer:
     """Does what node/http/routes.py does, for the requests that nodes send each other while they work."""
-    assert peer.service is not None
+    assert peer.node is not None
     if path == "/v1/handlers":
-        return PeerAnswer(200, {"handlers": [{"name": name} for name in peer.service.pools.handlers]})
+        return PeerAnswer(200, {"handlers": [{"name": name} for name in peer.node.pools.handlers]})
     if path == "/v1/members/list":
-        index, members = LocalNodeApi(peer.service).heard_members
+        index, members = LocalNodeApi(peer.node).heard_members
         return PeerAnswer(200, {"index": index, "members": msgspec.to_builtins(members)})
     assert path == "/v1/delays/changed", path
-    clear = await forget_fetched(LocalNodeApi(peer.service), frozenset(body["partitions"]))
+    clear = await forget_fetched(LocalNodeApi(peer.node), frozenset(body["partitions"]))
     return PeerAnswer(200, {"clear": clear})

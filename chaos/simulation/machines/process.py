@@ -119,7 +119,7 @@ class Process:
         self.loop.on_killed = self.die
         self.transport: SimulatedTransport | None = None
         self.on_wake: Callable[[frozenset[int] | None], None] | None = None
-        self.service: Node | None = None
+        self.node: Node | None = None
         self.files_left = 0
         """If above 0: after how many more file operations the process dies."""
         self._on_end = on_end
@@ -137,9 +137,9 @@ class Process:
 
     async def _run(self) -> None:
         try:
-            service = self.service = Node(build_parts(self))
-            watch_schedules(self, service.schedules)
-            code = await service.run(NoHttp())
+            node = self.node = Node(build_parts(self))
+            watch_schedules(self, node.schedules)
+            code = await node.run(NoHttp())
         except Exception as error:  # noqa: BLE001  # the process ends with a traceback, and is started again
             code = 1
             self.world.judge.note(self.name, "EXIT", None, f"{type(error).__name__}: {error}")

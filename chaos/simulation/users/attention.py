@@ -30,17 +30,17 @@ class Attention:
 
     async def _look_at(self, name: str) -> tuple[Stall, ...]:
         world = self._clients.world
-        service, clock = world.processes[name].service, world.clocks[name]
-        if service is None:
+        node, clock = world.processes[name].node, world.clocks[name]
+        if node is None:
             return ()
 
         async def look(face: LocalNodeApi) -> tuple[Stall, ...]:
-            if service not in self._watches:
-                self._watches[service] = StallWatch(
-                    face, service.coordinator, service.counts, service.pools.at_work, self._stall_ms
+            if node not in self._watches:
+                self._watches[node] = StallWatch(
+                    face, node.coordinator, node.counts, node.pools.at_work, self._stall_ms
                 )
-            await self._watches[service].look(clock.lease_ms(), clock.wall_ms())
-            return self._watches[service].stalls
+            await self._watches[node].look(clock.lease_ms(), clock.wall_ms())
+            return self._watches[node].stalls
 
         stalls: tuple[Stall, ...] = await self._clients.ask(look, name=name)
         return stalls

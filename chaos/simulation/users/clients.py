@@ -125,8 +125,8 @@ class Clients:
         """Sends a request to this node, or to any node. Raises Unreached, or ApiError if the node refuses."""
         world = self.world
         process = world.processes[name or self.random.choice(world.names)]
-        service = process.service
-        if not process.alive or service is None:
+        node = process.node
+        if not process.alive or node is None:
             raise Unreached(f"{process.name} is down", surely_not=True)
         answer: asyncio.Future[Any] = self.loop.create_future()
         world.scheduler.after(0.0002, process.loop, process.loop.enter, self._serve, process, act, answer)
@@ -150,12 +150,12 @@ class Clients:
         act: Callable[[LocalNodeApi], Awaitable[Any]],
         answer: asyncio.Future[Any],
     ) -> None:
-        service = process.service
-        assert service is not None
+        node = process.node
+        assert node is not None
 
         async def serve() -> None:
             try:
-                result, error = await act(LocalNodeApi(service)), None
+                result, error = await act(LocalNodeApi(node)), None
             except (Unavailable, OutcomeUnknown, ApiError) as raised:
                 result, error = None, raised
             except LogUnusable as raised:  # as node/http/server.py does
@@ -416,7 +416,7 @@ class Clients:
             runs = face.ledger.suspects(None, 1000)
             return [(each, run.suspect.fence) for run in runs if run.suspect.held_by for each in run.ids]
 
-        name = next((name for name, each in self.world.processes.items() if each.alive and each.service), "")
+        name = next((name for name, each in self.world.processes.items() if each.alive and each.node), "")
         try:
             return list(await self.ask(listed, name=name)) if name else []
         except Unreached:

@@ -119,9 +119,9 @@ class Partner:
         judge = self.clients.world.judge
         while waiting := [each for each in self._open() if each in self._hourly]:
             told = [
-                limit_in_the_way(process.service.ledger, self._hourly[each], HOURLY)
+                limit_in_the_way(process.node.ledger, self._hourly[each], HOURLY)
                 for process in self.clients.world.processes.values()
-                if process.alive and process.service is not None
+                if process.alive and process.node is not None
                 for each in waiting
             ]
             if told and all(f"rate 1/h of handler {HOURLY}" in each for each in told):

@@ -39,8 +39,8 @@ def _install(world: World, nodes: SimulatedNodes, name: str, speaks: int) -> Non
         process.die()
         after_s = REBOOT_S * world.random.random()
         world.scheduler.after(after_s, world.driver, _boot, nodes, name)
-    elif process.alive and process.service is not None and world.random.random() < 0.5:
-        process.loop.enter(process.service.stop)
+    elif process.alive and process.node is not None and world.random.random() < 0.5:
+        process.loop.enter(process.node.stop)
     else:
         process.die()
 

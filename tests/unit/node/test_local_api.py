@@ -16,8 +16,8 @@ def test_a_body_that_no_worker_can_look_at_is_a_node_that_is_not_available() -> 
     async def validate(handler: str, bodies: object) -> None:
         raise WorkerStartError("no worker could validate: the node's lease ran out")
 
-    service = MagicMock()
-    service.pools.questions.validate = validate
-    node = LocalNodeApi(service)
+    node = MagicMock()
+    node.pools.questions.validate = validate
+    api = LocalNodeApi(node)
     with pytest.raises(Unavailable, match="lease ran out"):
-        asyncio.run(node.validate("shop.charge", [b"{}"]))
+        asyncio.run(api.validate("shop.charge", [b"{}"]))
