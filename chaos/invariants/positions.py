@@ -14,7 +14,7 @@ def positions_pass_nothing_open(history: History) -> list[str]:
     wrong = []
     known, committed = lives(history), history.committed()
     for placed in history.placed:
-        if placed.offset >= committed.get(placed.partition, 0) or placed.id in history.aside:
+        if placed.offset >= committed.get(placed.partition, 0) or placed.id in history.parked:
             continue
         state = known[placed.id].state if placed.id in known else LifeStage.NEW
         if state not in TERMINAL:

@@ -109,7 +109,7 @@ def what_was_acknowledged_survives(history: History) -> list[str]:
     wrong = []
     known = lives(history)
     if history.placed:
-        there = {placed.id for placed in history.placed} | history.aside
+        there = {placed.id for placed in history.placed} | history.parked
         wrong += [
             f"{id_text(each.id)}: acknowledged, and neither in the log nor in the ledger"
             for each in history.submitted.values()

@@ -308,7 +308,7 @@ class History:
         self.digests: list[Digest] = []
         self.counted: Counted | None = None
         self.placed: list[Placed] = []
-        self.aside: set[TaskId] = set()
+        self.parked: set[TaskId] = set()
         self.kept: Kept | None = None
         self.faults: list[Fault] = []
         self.leaders: list[Led] = []

@@ -55,7 +55,7 @@ def write(history: History, path: Path) -> None:
         "event": HISTORY,
         "format": FORMAT,
         "sink_is_exact": history.sink_is_exact,
-        "aside": [id_text(each) for each in history.aside],
+        "aside": [id_text(each) for each in history.parked],
     }
     encode = msgspec.json.Encoder().encode
     with path.open("wb") as file:
@@ -133,7 +133,7 @@ def _events_in(lines: Iterator[Any], history: History) -> Iterator[h.HistoryEven
         name = line.pop("event")
         if name == HISTORY:
             history.sink_is_exact = line["sink_is_exact"]
-            history.aside = set(map(parse_id, line["aside"]))
+            history.parked = set(map(parse_id, line["aside"]))
         else:
             yield CLASSES[name](**{key: _value(key, value) for key, value in line.items()})
 

@@ -52,7 +52,7 @@ def events_of(lines: Iterable[FirstFormatLine], history: h.History) -> Iterable[
         elif line.phase == "return":
             yield _operation(calls.pop(operation), line)
         elif line.kind == "ASIDE":
-            history.aside.add(parse_id(line.id))
+            history.parked.add(parse_id(line.id))
         elif line.kind == "SINK":
             history.sink_is_exact = line.outcome == "exact"
         else:

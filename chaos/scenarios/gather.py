@@ -186,7 +186,7 @@ def _payloads(history: h.History, said: list[Said]) -> dict[int, Said]:
 
 def tell_log(history: h.History, log: TaskLog) -> None:
     """Adds the place of each task in the log, and the tasks that are parked. Closes the log."""
-    history.placed, history.aside = [], set()
+    history.placed, history.parked = [], set()
     try:
         for partition, end in log.ends().items():
             at = 0
@@ -199,7 +199,7 @@ def tell_log(history: h.History, log: TaskLog) -> None:
             after = 0
             while page := log.parked(kind, after, 1000):
                 after = page[-1][0]
-                history.aside |= {task.id for _, task in page}
+                history.parked |= {task.id for _, task in page}
     finally:
         log.close()
 

@@ -9,7 +9,7 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch
 
-LINKS = 17
+DEPENDENTS = 17
 
 
 class ExpectedDependents:

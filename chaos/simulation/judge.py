@@ -17,7 +17,7 @@ from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.operations import Call, answered
 from oncekeeper.chaos.recording.replay import decisions_of, sessions_of
-from oncekeeper.chaos.simulation.expected_dependents import LINKS, ExpectedDependents
+from oncekeeper.chaos.simulation.expected_dependents import DEPENDENTS, ExpectedDependents
 from oncekeeper.chaos.simulation.expected_firings import ExpectedFirings
 from oncekeeper.chaos.simulation.expected_losses import ExpectedLosses
 from oncekeeper.chaos.simulation.expected_starts import ExpectedStarts
@@ -59,7 +59,7 @@ class Judge(RunRecord):
         self.digests: dict[int, tuple[str, bytes]] = {}
         self.cancelled: set[TaskId] = set()
         self.expected_starts = ExpectedStarts(self.lives, self.reached)
-        self.expected_links = ExpectedDependents(self.lives, self.reached)
+        self.expected_dependents = ExpectedDependents(self.lives, self.reached)
         self.expected_losses = ExpectedLosses(self)
         self.timetables = ExpectedFirings(self, late_ms)
         self.retry_due_ms: dict[TaskId, int] = {}
@@ -219,7 +219,7 @@ class Judge(RunRecord):
                 # Another client has retried the task, perhaps before the first client heard that it was cancelled.
                 self.cancelled.discard(decision.id)
                 self.expected_starts.revived(decision.id)
-                self.expected_links.revived.add(decision.id)
+                self.expected_dependents.revived.add(decision.id)
             if isinstance(decision, h.Claimed):
                 due = self.retry_due_ms.pop(decision.id, 0)
                 if life.state is LifeStage.WAITING and ledger.now_ms < due:
@@ -296,8 +296,8 @@ class Judge(RunRecord):
             self.violated(
                 12, f"{id_text(task_id)} starts, and a client was told that it is cancelled", task_id
             )
-        if wrong := self.expected_links.wrong(task_id):
-            self.violated(LINKS, wrong, task_id)
+        if wrong := self.expected_dependents.wrong(task_id):
+            self.violated(DEPENDENTS, wrong, task_id)
         due_ms = self.expected_starts.earliest_ms(task_id)
         if latest_ms < due_ms:
             self.violated(12, f"{id_text(task_id)} starts {due_ms - latest_ms} ms early", task_id)
@@ -366,16 +366,16 @@ class Judge(RunRecord):
         if state not in TERMINAL and self._log.delays.standing(LogPosition(placed.partition, placed.offset)):
             self.reached.add("delayed tasks kept")
             return
-        aside = bool(self._log.find_parked(_ids(placed.id)))
-        if state not in TERMINAL and not aside and not self._stands_again(placed):
+        parked = bool(self._log.find_parked(_ids(placed.id)))
+        if state not in TERMINAL and not parked and not self._stands_again(placed):
             self.violated(
                 6,
                 f"{id_text(placed.id)} at offset {placed.offset} of partition {placed.partition} is passed, and is "
                 f"{state.value}",
                 placed.id,
             )
-        if state is LifeStage.DEAD and not aside:
-            self.violated(6, f"{id_text(placed.id)} is dead, and its message is not aside", placed.id)
+        if state is LifeStage.DEAD and not parked:
+            self.violated(6, f"{id_text(placed.id)} is dead, and its message is not parked", placed.id)
 
 
 def _ids(task_id: TaskId) -> Ids:

@@ -81,7 +81,7 @@ class _WorkerClient(Client):
             return False
         judge = self._world.judge
         for batch in batches:
-            judge.expected_links.stored(batch.ids)
+            judge.expected_dependents.stored(batch.ids)
             judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
         self._world.wake(frozenset(place.partition for place in appended))
         return True
@@ -97,8 +97,8 @@ class Owners:
 
     def run(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
         """Runs a handler to its end. ``effect`` is what it does; None: it raises."""
-        links = self._world.judge.expected_links
-        if work.handler not in PARENTS or links.is_owned(task_id) or crc32(id_text(task_id).encode()) % 3:
+        expected = self._world.judge.expected_dependents
+        if work.handler not in PARENTS or expected.is_owned(task_id) or crc32(id_text(task_id).encode()) % 3:
             if effect is not None:
                 effect()
             return
@@ -106,11 +106,11 @@ class Owners:
         def function() -> None:
             count = self._random.choice((1, 2, 5))
             ids = self._client.send(self._random.choice(CHILDREN), [b"{}"] * count)
-            links.submits(task_id, work.fence, ids)
+            expected.submits(task_id, work.fence, ids)
             if effect is None:
                 raise _Raised
             effect()
-            links.returns(task_id, work.fence)
+            expected.returns(task_id, work.fence)
 
         calls = calls_of(Handler(f"sim.{work.handler}", function, on_doubt=POLICY[work.handler]))
         task = CurrentTask(task_id, work.handler, work.fence, work.attempt)
@@ -118,8 +118,8 @@ class Owners:
         try:
             calls.run(task, calls.decode(b"{}"))
         except _Raised:
-            links.reached("a handler that submits raises")
+            expected.reached("a handler that submits raises")
         except AlreadyExecuted:
-            links.reached("a handler that submits does not run again")
+            expected.reached("a handler that submits does not run again")
         finally:
             hosts.remove(self._host)

@@ -19,7 +19,7 @@ from typing import Any
 from oncekeeper.chaos.invariants import check
 from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.recording import events as h
-from oncekeeper.chaos.simulation.expected_dependents import LINKS
+from oncekeeper.chaos.simulation.expected_dependents import DEPENDENTS
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import ALL_DOWN, FIRING, MOVING
 from oncekeeper.chaos.simulation.faults.random_faults import RandomFaults
@@ -121,10 +121,10 @@ class SimulatedCluster:
             people.append(Burster(clients, self.seed))
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
-        # The linker also gives up the partner's dependents that cannot go on.
-        if (self.seed % 7 < 2 or world.options.links or has_partner) and not world.options.long_lives:
+        # The chain submitter also gives up the partner's dependents that cannot go on.
+        if (self.seed % 7 < 2 or world.options.dependents or has_partner) and not world.options.long_lives:
             people.append(ChainSubmitter(clients, self.seed))
-            if self.seed % 14 == 1 or world.options.links:
+            if self.seed % 14 == 1 or world.options.dependents:
                 world.run_owner = Owners(world, self.seed).run
         return people
 
@@ -293,8 +293,8 @@ class SimulatedCluster:
                 continue  # the ledger has forgotten tasks, so its counters are lower
             counts = ledger.counts()
             judge.history.counted = h.Counted(counts.executed, counts.dead, counts.cancelled, counts.suspect)
-        aside = {task.id for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 10**6)}
-        judge.history.aside = aside
+        parked = {task.id for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 10**6)}
+        judge.history.parked = parked
         self._judge_restore()
         for found in check.judge(judge.history):
             for sentence in found.wrong:
@@ -307,9 +307,9 @@ class SimulatedCluster:
                 judge.violated(2, f"{id_text(task_id)} is executed, and never took effect", task_id)
 
         if not self.world.lost_ids:  # otherwise the backup may lack what a handler submitted
-            for task_id in judge.expected_links.lost():
+            for task_id in judge.expected_dependents.lost():
                 text = f"{id_text(task_id)} is executed, and what its handler submitted is lost"
-                judge.violated(LINKS, text, task_id)
+                judge.violated(DEPENDENTS, text, task_id)
 
     def _judge_restore(self) -> None:
         """Checks that no task that ran between the backup and the restore has run again, and that no id of that

@@ -65,7 +65,7 @@ class RunOptions:
     """The nodes start with an older release, and are upgraded one by one. Without this option that happens in
     every sixth seed."""
 
-    links: bool = False
+    dependents: bool = False
     """Tasks that wait for each other are submitted. Without this option that happens in two of seven seeds."""
 
     members: bool = False

@@ -25,8 +25,8 @@ def id_of(task: Known) -> TaskId:
 def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
     """Returns all that is known of a task. Raises UnknownTask."""
     standing = world.ledger.describe(task_id)
-    places, aside = world.log.find(task_id), world.log.find_parked(ids_of([task_id]))
-    batch = places[0].batch if places else decode_task(aside[0].message) if aside else None
+    places, parked = world.log.find(task_id), world.log.find_parked(ids_of([task_id]))
+    batch = places[0].batch if places else decode_task(parked[0].message) if parked else None
     attempts = [part for each in world.attempts if (part := each.of(task_id)) is not None]
     if batch is None and not attempts:
         raise UnknownTask(f"no task {id_text(task_id)} is known here", 404, "id")
@@ -54,8 +54,8 @@ def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
         submitted_by=batch.submitted_by if batch is not None else "",
         due_ms=due_ms,
         places=tuple(LogEntryRef(p.partition, p.offset, p.offset < committed[p.partition]) for p in places),
-        aside=aside[0].kind if aside else "",
-        aside_reason=aside[0].reason if aside else "",
+        parked=parked[0].kind if parked else "",
+        parked_reason=parked[0].reason if parked else "",
         attempts=tuple(attempts),
         events=tuple(event for each in world.events if (event := each.of(task_id)) is not None),
         on_doubt=world.infos[handler].on_doubt if handler in world.infos else "",

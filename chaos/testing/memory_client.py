@@ -119,7 +119,7 @@ class InMemoryClient(Client):
                 return msgspec.json.decode(attempt.results[0]) if attempt.results else None
             case "dead":
                 errors = [each.error for each in facts.attempts if each.error]
-                reason = errors[-1] if errors else facts.aside_reason
+                reason = errors[-1] if errors else facts.parked_reason
                 raise TaskFailed(f"task {text} is dead: {reason}")
             case "cancelled":
                 raise TaskCancelled(f"task {text} was cancelled before it started")

@@ -144,7 +144,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         submitted=when(facts.submitted_ms), submitted_by=facts.submitted_by or None,
         attempt=standing.attempt or None, fence=standing.fence or None, node=standing.node or None,
         due_in_ms=facts.due_in_ms, held=bool(standing.held_by), log=facts.places,
-        aside=Parked(facts.aside, facts.aside_reason) if facts.aside else None,
+        aside=Parked(facts.parked, facts.parked_reason) if facts.parked else None,
         attempts=[_attempt_row(attempt) for attempt in facts.attempts],
         events=[_event_row(event) for event in facts.events],
         progress=facts.progress,

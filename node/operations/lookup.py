@@ -101,25 +101,25 @@ def ended_as(last: Attempt) -> str:
 
 
 def is_forgotten_letter(
-    places: Sequence[Located], aside: Sequence[ParkedTask], committed: Mapping[int, int], stored_ms: int
+    places: Sequence[Located], parked: Sequence[ParkedTask], committed: Mapping[int, int], stored_ms: int
 ) -> bool:
     """Whether a task that the ledger does not know is a dead letter. Takes the answer of ``whereabouts``.
 
     The ledger forgets dead tasks after some weeks. Their messages stay parked until somebody retries them.
     """
     waits = stored_ms or any(place.offset >= committed.get(place.partition, 0) for place in places)
-    return not waits and any(task.kind == "dead" and task.reason != BROUGHT_BACK for task in aside)
+    return not waits and any(task.kind == "dead" and task.reason != BROUGHT_BACK for task in parked)
 
 
 def state_in_log(log: TaskLog, task_id: TaskId) -> str:
     """Returns the state of a task that the ledger does not know: "waiting", "dead" or "unknown".
 
     A message below the committed position says only that the task has ended, and not how."""
-    places, aside, committed, stored_ms = found = whereabouts(log, task_id)
+    places, parked, committed, stored_ms = found = whereabouts(log, task_id)
     if is_forgotten_letter(*found):
         return "dead"
     is_ahead = any(place.offset >= committed.get(place.partition, 0) for place in places)
-    return "waiting" if stored_ms or aside or is_ahead else "unknown"
+    return "waiting" if stored_ms or parked or is_ahead else "unknown"
 
 
 # --- all that is known --------------------------------------------------------------------------------------
@@ -170,21 +170,21 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         _database_history(node, task_id),
         node.with_log(lambda log: whereabouts(log, task_id)),
     )
-    places, aside, committed, stored_ms = where
+    places, parked, committed, stored_ms = where
     attempts, events = _united([history, *histories, old])
     # Read the ledger last. Then its state is never older than what the nodes have answered.
     standing = node.ledger.describe(task_id)
-    batch = places[0].batch if places else _message_of(aside)
+    batch = places[0].batch if places else _message_of(parked)
     state = state_of(node.ledger, task_id, in_log=batch is not None)
     is_timed = stored_ms and not has_no_time(stored_ms)
     due_ms = stored_ms if is_timed else (batch.due_ms if batch is not None else 0)
     if state == "waiting" and standing.state in ("new", "waiting") and due_ms > wall_ms():
         state = "delayed"
-    if standing.state == "new" and is_forgotten_letter(places, aside, committed, stored_ms):
+    if standing.state == "new" and is_forgotten_letter(places, parked, committed, stored_ms):
         state = "dead"
     if state == "unknown" and attempts:
         state = ended_as(attempts[-1])
-    if state == "unknown" and not attempts and not events and not aside:
+    if state == "unknown" and not attempts and not events and not parked:
         raise ApiError(404, f"no task {id_text(task_id)} is known{_perhaps_in_outbox(node, task_id)}", "id")
     due_in_ms = _due_in_ms(state, standing, node.ledger.now_ms, due_ms)
     if is_timed:
@@ -212,8 +212,8 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
             why.LogEntryRef(place.partition, place.offset, place.offset < committed.get(place.partition, 0))
             for place in places
         ),
-        aside=aside[0].kind if aside else "",
-        aside_reason=aside[0].reason if aside else "",
+        parked=parked[0].kind if parked else "",
+        parked_reason=parked[0].reason if parked else "",
         attempts=attempts,
         events=events,
         now=tuple(each.now for each in (history, *histories) if each.now),
@@ -289,12 +289,12 @@ def _due_in_ms(state: str, standing: TaskState, now_ms: int, due_ms: int) -> int
 def whereabouts(log: TaskLog, task_id: TaskId) -> tuple[list[Located], list[ParkedTask], dict[int, int], int]:
     """Returns where the task stands in the log, its parked copies, the committed positions, and its due time if it
     is in the store of delayed tasks. Runs in the log's thread."""
-    aside = log.find_parked(ids_of([task_id]))
-    return places_of(log, task_id), aside, log.committed(), stored_due_ms(log, task_id)
+    parked = log.find_parked(ids_of([task_id]))
+    return places_of(log, task_id), parked, log.committed(), stored_due_ms(log, task_id)
 
 
-def _message_of(aside: list[ParkedTask]) -> TaskBatch | None:
-    for task in aside:
+def _message_of(parked: list[ParkedTask]) -> TaskBatch | None:
+    for task in parked:
         try:
             return decode_task(task.message)
         except InvalidTask:
@@ -417,8 +417,8 @@ async def last_error(node: NodeApi, task_id: TaskId) -> str:
     for attempt in reversed(attempts):
         if attempt.error:
             return attempt.error
-    aside = await node.with_log(lambda log: log.find_parked(ids_of([task_id])))
-    return aside[0].reason if aside else "no reason is recorded"
+    parked = await node.with_log(lambda log: log.find_parked(ids_of([task_id])))
+    return parked[0].reason if parked else "no reason is recorded"
 
 
 async def _attempts(node: NodeApi, task_id: TaskId) -> tuple[tuple[Attempt, ...], dict[str, str]]:

@@ -62,8 +62,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     after: tuple[str, ...] = ()  # the tasks before it: ids and ranges of ids
     before: Awaited | None = None  # which of them it waits for
     places: tuple[LogEntryRef, ...] = ()
-    aside: str = ""  # "dead" or "suspect" if its message is parked; ``aside_reason`` says why
-    aside_reason: str = ""
+    parked: str = ""  # "dead" or "suspect" if its message is parked; ``parked_reason`` says why
+    parked_reason: str = ""
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()
     now: tuple[str, ...] = ()  # a sentence of each node that has the task in hand
@@ -154,7 +154,7 @@ def _submission(facts: Facts) -> Iterable[str]:
         verb = "has passed" if passed else "has not passed"
         it = "it" if len(facts.places) == 1 else "all of them"
         yield f"It stands in the log{times}: {spots}; the committed position {verb} {it}."
-    elif facts.aside:
+    elif facts.parked:
         yield "Its place in the log is gone; its message is parked."
 
 
@@ -315,7 +315,9 @@ def _now(facts: Facts) -> Iterable[str]:
         case "suspect":
             yield from _suspect(facts)
         case "dead":
-            reason = f" ({_line(facts.aside_reason)})" if facts.aside == "dead" and facts.aside_reason else ""
+            reason = (
+                f" ({_line(facts.parked_reason)})" if facts.parked == "dead" and facts.parked_reason else ""
+            )
             since = (
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
             )
@@ -337,7 +339,7 @@ def _now(facts: Facts) -> Iterable[str]:
             ):
                 ready += " It is still in the log: its node takes the tasks before it first."
             ready = facts.limit or ready
-            if facts.aside and all(place.passed for place in facts.places):
+            if facts.parked and all(place.passed for place in facts.places):
                 ready = "It is being put back into the log, to be claimed from there."
             yield f"{freed} {_before(facts.before) or ready}{paused}".strip()
         case _:

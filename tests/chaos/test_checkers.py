@@ -352,7 +352,7 @@ def test_a_history_that_was_written_down_is_read_back_whole(tmp_path: Path) -> N
         [b"0123456789abcdef"], "rerun", acknowledged=False, t_ns=S, returned_ns=2 * S, handler="mail"
     )
     history.decisions.append(h.Postponed(21, 5, 2500, 9 * S))
-    history.aside = {b"0123456789abcdef"}
+    history.parked = {b"0123456789abcdef"}
     history.sink_is_exact = False
     path = tmp_path / "history.jsonl"
     lines.write(history, path)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_the_links
+from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_dependents
 from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url
@@ -16,7 +16,7 @@ def test_on_the_embedded_log(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()
-        kill_between_the_links(cluster, 200)
+        kill_between_dependents(cluster, 200)
         kill_a_handler_that_submits(cluster)
 
 
@@ -25,5 +25,5 @@ def test_on_postgresql(tmp_path: Path) -> None:
     with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()
-        kill_between_the_links(cluster, 60)
+        kill_between_dependents(cluster, 60)
         kill_a_handler_that_submits(cluster)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.local_kafka.broker import Kafka
-from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_the_links
+from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_dependents
 from tests.support.kafka_broker import delete_topics
 from tests.support.real_kafka import KafkaCluster
 
@@ -17,6 +17,6 @@ def test_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()
-        kill_between_the_links(cluster, 60)
+        kill_between_dependents(cluster, 60)
         kill_a_handler_that_submits(cluster)
     delete_topics(kafka.bootstrap(), cluster.prefix)

@@ -221,7 +221,7 @@ def test_queues_whose_names_kafka_cannot_tell_apart_both_work(kafka: Kafka, pref
     assert topics(kafka.bootstrap(), f"{prefix}.qe") == [f"{prefix}.qe.a-5fb"]
 
 
-def test_an_aside_topic_that_would_forget_is_refused(kafka: Kafka, prefix: str) -> None:
+def test_a_topic_of_parked_tasks_that_would_forget_is_refused(kafka: Kafka, prefix: str) -> None:
     create_topic(kafka.bootstrap(), f"{prefix}.dead", cleanup_policy="delete")
     with pytest.raises(LogUnusable, match=rf"topic {prefix}\.dead: cleanup\.policy=delete must be 'compact'"):
         open_kafka(url(kafka, prefix), create=True)

@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
-from oncekeeper.log.kafka.topic_rules import ASIDE_BYTES
+from oncekeeper.log.kafka.topic_rules import PARKED_BYTES
 from oncekeeper.log.port import ParkedTask
 from tests.support.kafka_broker import create_topic, delete_topics, stored
 
@@ -34,7 +34,7 @@ def everything(log: KafkaLog) -> list[tuple[int, ParkedTask]]:
     return log.parked("dead", 0, 10_000) + log.parked("suspect", 0, 10_000)
 
 
-def test_what_one_handle_puts_aside_every_other_sees_at_once(opened: Open) -> None:
+def test_what_one_handle_parks_every_other_sees_at_once(opened: Open) -> None:
     logs = [opened(), opened(), opened(), opened()]
     for n, log in enumerate(logs):
         log.park([dead(1 + n)])
@@ -139,10 +139,10 @@ def test_a_record_of_somebody_else_is_passed_over(opened: Open, kafka: Kafka, pr
 def test_what_kafka_would_not_take_is_cut_and_says_so(opened: Open) -> None:
     log = opened()
     log.park([ParkedTask("dead", 2, b"", "y" * 100_000, 0)])
-    log.park([dead(1, b"x" * (ASIDE_BYTES + 1))])
+    log.park([dead(1, b"x" * (PARKED_BYTES + 1))])
     (_, short), (_, cut) = log.parked("dead", 0, 10)
-    assert len(cut.message) < ASIDE_BYTES
-    assert f"of its {ASIDE_BYTES + 1} bytes are kept" in cut.reason
+    assert len(cut.message) < PARKED_BYTES
+    assert f"of its {PARKED_BYTES + 1} bytes are kept" in cut.reason
     assert (short.message, short.reason.lstrip("y")) == (b"", "…")
     log.drop_parked([cut, short])
     assert everything(log) == []

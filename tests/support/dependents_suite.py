@@ -1,4 +1,5 @@
-"""Tasks that wait for others on real nodes, which are killed between the links. For each kind of log."""
+"""Tasks that wait for others on real nodes, which are killed between one task and the next. For each kind of
+log."""
 
 from __future__ import annotations
 
@@ -8,9 +9,9 @@ from oncekeeper.dedup.ids import Ids, id_text, united
 from tests.support.real_cluster import RealCluster, eventually
 
 
-def kill_between_the_links(cluster: RealCluster, group_size: int) -> None:
+def kill_between_dependents(cluster: RealCluster, group_size: int) -> None:
     """``cluster`` must take work. Its dependents are in the store of delayed tasks when its nodes are killed."""
-    links: list[tuple[Ids, Ids]] = []
+    pairs: list[tuple[Ids, Ids]] = []
 
     def submit(count: int, *after: Ids) -> Ids:
         before = united(Ids(tuple(run for ids in after for run in ids.runs)))
@@ -20,7 +21,7 @@ def kill_between_the_links(cluster: RealCluster, group_size: int) -> None:
         ids = cluster.client.send("real.link", bodies, after=before)
         cluster.acknowledged(ids, "link")
         cluster.keys.update(zip(ids, names, strict=True))
-        links.append((before, ids))
+        pairs.append((before, ids))
         return ids
 
     first = cluster.submit("link", wait="after")  # it took effect, and no node knows yet
@@ -43,7 +44,7 @@ def kill_between_the_links(cluster: RealCluster, group_size: int) -> None:
     cluster.check()
     order = [name for name, _, _ in cluster.sink.read()]
     assert len(order) == len(set(order)) == group_size + 4
-    for before, ids in links:
+    for before, ids in pairs:
         ended = max(order.index(id_text(task_id)) for task_id in before)
         assert min(order.index(id_text(task_id)) for task_id in ids) > ended
 

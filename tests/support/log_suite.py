@@ -325,7 +325,7 @@ def test_offsets_are_not_reused_after_retention(log: TaskLog) -> None:
     assert fetched.base == 64
 
 
-def test_what_is_put_aside_is_paged_found_replaced_and_dropped(log: TaskLog, traits: Traits) -> None:
+def test_what_is_parked_is_paged_found_replaced_and_dropped(log: TaskLog, traits: Traits) -> None:
     def page(kind: str) -> list[int | bytes]:
         found = [task.id for _, task in log.parked(kind, 0, 10)]
         return found if traits.places_stay else sorted(found, key=str)

@@ -359,8 +359,8 @@ class Story(World):
 
     def _requeue(self) -> None:
         """The leader appends again what was parked and may run now (node/leader/task_requeuer.py)."""
-        aside = [task for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 100)]
-        again, drop = Verdicts(self.ledger).split(aside)
+        parked = [task for kind in ("dead", "suspect") for _, task in self.log.parked(kind, 0, 100)]
+        again, drop = Verdicts(self.ledger).split(parked)
         append_again(self.log, again, lambda partitions: self._wake())
         self.log.drop_parked(drop)
 

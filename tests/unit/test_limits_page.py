@@ -71,7 +71,7 @@ LIMITS: dict[str, int | str] = {
     "results that wait": HistoryLimits().results_bytes_max,
     "its history file": HistoryLimits().bytes_max,
     "the topics of queues": "log.kafka.topic_rules:QUEUE_BYTES",
-    "the other topics": "log.kafka.topic_rules:ASIDE_BYTES",
+    "the other topics": "log.kafka.topic_rules:PARKED_BYTES",
 }
 
 

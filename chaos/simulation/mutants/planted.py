@@ -234,7 +234,7 @@ PLANTS = (
         "links-ignored",
         "a task does not wait for the tasks before it",
         edit(Intake, "line_up", "if piece.batch.after and", "if False and"),
-        {"links": True},
+        {"dependents": True},
     ),
     Plant(
         "handler-submits-again",
@@ -243,19 +243,19 @@ PLANTS = (
             functools.partial(replaced, KeptResults, "has_returned", lambda self, task: False),
             edit(TableLog, "append_once", "if text != mark.text:", "if False:"),
         ),
-        {"links": True},
+        {"dependents": True},
     ),
     Plant(
         "failed-handler-submits",
         "what a handler submitted is stored, although it raised",
         edit(OwnedTasks, "fail", "if self.took_effect else", "if True else"),
-        {"links": True},
+        {"dependents": True},
     ),
     Plant(
         "submitted-is-forgotten",
         "a task counts as executed, and what its handler submitted is not stored",
         edit(attempt_runner, "_store", "owned.store()", "pass"),
-        {"links": True},
+        {"dependents": True},
     ),
     # --- one for each kind of run, and of aimed fault -------------------------------------------------------------
     Plant(
@@ -507,7 +507,7 @@ PLANTS = (
         "blocked-unseen",
         "attention does not show tasks that wait for a dead or cancelled one",
         edit(BlockedTasks, "look", "if not partitions:", "if True:"),
-        {"links": True},
+        {"dependents": True},
     ),
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}

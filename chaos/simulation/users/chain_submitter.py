@@ -50,7 +50,7 @@ class ChainSubmitter:
         batch = TaskBatch(
             queue="default", handler=name, ids=ids, bodies=(b"{}",) * count, after=after, if_fails=if_fails
         )
-        self.clients.world.judge.expected_links.submitted(batch)
+        self.clients.world.judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         self._submitted.append(ids)
 
@@ -61,12 +61,12 @@ class ChainSubmitter:
         """Cancels the dependents that ``attention`` shows as blocked, as a person would. If it misses one, the run
         ends with an open task."""
         world, attention = self.clients.world, Attention(self.clients, stall_ms=0)
-        links = world.judge.expected_links
+        expected = world.judge.expected_dependents
         while True:
             await asyncio.sleep(LOOK_S)
             if world.scheduler.now < world.healed_s + PATIENCE_S:
                 continue
-            if not (blocked := [each for each in links.dependents() if links.failed(each)]):
+            if not (blocked := [each for each in expected.dependents() if expected.failed(each)]):
                 continue
             shown = {stall.task for stall in await attention.look() if stall.cause in BLOCKED}
             for task_id in blocked:

@@ -67,7 +67,7 @@ class Partner:
             self._hourly.update(dict.fromkeys(ids, batch.queue))
         else:
             self._last = ids
-        world.judge.expected_links.submitted(batch)
+        world.judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         return ids
 

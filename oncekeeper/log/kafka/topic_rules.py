@@ -15,7 +15,7 @@ DELAY_BYTES = 1024
 DEFAULT_BYTES = 1_048_588  # Kafka's default for max.message.bytes
 QUEUE_BYTES = BODY_BYTES_MAX + (1 << 20)
 """The max.message.bytes that lets a queue's topic take every task."""
-ASIDE_BYTES = QUEUE_BYTES + (1 << 20)
+PARKED_BYTES = QUEUE_BYTES + (1 << 20)
 """The same for the topics of parked and delayed tasks, and of results."""
 SEEN_MS = 60_000  # how often an index of a compacted topic notes that it is up to date
 RETENTION_MS_MIN = 7 * DAY_MS  # Kafka's default
@@ -75,7 +75,7 @@ def wished_config(
     wished = {"min.insync.replicas": str(max(1, replication - 1)), "unclean.leader.election.enable": "false"}
     if "compact" in needed["cleanup.policy"]:
         wished["delete.retention.ms"] = str(14 * DAY_MS)
-        wished["max.message.bytes"] = str(ASIDE_BYTES)
+        wished["max.message.bytes"] = str(PARKED_BYTES)
     elif queue_bytes > DEFAULT_BYTES:
         wished["max.message.bytes"] = str(queue_bytes)
     return wished

@@ -137,9 +137,9 @@ class TableLog:
 
     def _first_copies(self) -> FirstCopies:
         def parked(key: bytes) -> TaskBatch | None:
-            aside = self.find_parked(Ids(keys=(key,)))
+            parked = self.find_parked(Ids(keys=(key,)))
             try:
-                return decode_task(aside[0].message) if aside else None
+                return decode_task(parked[0].message) if parked else None
             except InvalidTask:
                 return None
 

@@ -19,7 +19,7 @@ def test_a_recording_of_the_first_release_opens_whole():
     history = file.read(FIRST)
     assert {name: len(found) for name, found in vars(history).items() if isinstance(found, list | dict | set)} == {
         "submitted": 6, "refused": 1, "starts": 4, "effects": 4, "cancels": 1, "decisions": 17, "sessions": 0,
-        "operations": 9, "leases": 2, "positions": 2, "digests": 3, "placed": 6, "aside": 1, "faults": 2,
+        "operations": 9, "leases": 2, "positions": 2, "digests": 3, "placed": 6, "parked": 1, "faults": 2,
         "leaders": 2, "memory": 1, "promises": 1,
     }  # fmt: skip
     assert h.Operation("n1/1", 99, "CLAIM", 6, 101, 5) in history.operations  # it got no answer
@@ -65,7 +65,7 @@ def test_a_recording_of_the_second_release_has_no_number(tmp_path):
         '{"event":"History","sink_is_exact":true,"aside":["7"]}\n{"event":"CancelTold","id":"4"}\n'
     )
     history = file.read(tmp_path / "history.jsonl")
-    assert (history.aside, history.cancels) == ({7}, [h.CancelTold(4)])
+    assert (history.parked, history.cancels) == ({7}, [h.CancelTold(4)])
 
 
 @pytest.mark.parametrize(("text", "cause"), [

@@ -16,14 +16,14 @@ from tests.support.coordinated import FakeNode, World, handler, run_schedule, se
 HANDLERS = {name: handler(name) for name in ("pay", "send")}
 
 
-class Linked(World):
+class WorldOfDependents(World):
     """Fails if a node starts a task before all tasks before it were executed."""
 
     def new_node(self, name: str, incarnation: int) -> FakeNode:
-        return LinkedNode(self, name, incarnation)
+        return NodeOfDependents(self, name, incarnation)
 
 
-class LinkedNode(FakeNode):
+class NodeOfDependents(FakeNode):
     def perform(self, effect: m.Effect) -> None:
         if isinstance(effect, m.Dispatch) and effect.work.mode is Mode.RUN:
             for task_id in effect.work.ids:
@@ -58,7 +58,7 @@ def work(world: World, ms: int = 5_000) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_each_dependent_starts_once_and_only_after_the_tasks_before_it(seed: int) -> None:
-    world = Linked(seed, HANDLERS)
+    world = WorldOfDependents(seed, HANDLERS)
     begin(world)
     if seed % 2:
         world.start("n2")
@@ -85,7 +85,7 @@ def test_each_dependent_starts_once_and_only_after_the_tasks_before_it(seed: int
 
 
 def test_a_dependent_of_a_cancelled_task_waits_and_goes_on_when_that_is_retried() -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     begin(world)
     world.propose((Cancel(paid := submit(world, "pay", 1), "eve"),))
     sent = submit(world, "send", 3, paid)
@@ -101,7 +101,7 @@ def test_a_dependent_of_a_cancelled_task_waits_and_goes_on_when_that_is_retried(
 
 
 def test_if_fails_decides_what_a_dependent_does_after_a_failure() -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     begin(world)
     world.propose((Cancel(paid := submit(world, "pay", 1), "eve"),))
     stays = submit(world, "send", 2, paid, if_fails="cancel")
@@ -114,7 +114,7 @@ def test_if_fails_decides_what_a_dependent_does_after_a_failure() -> None:
 
 
 def test_a_new_owner_finds_the_dependents_that_the_former_one_stored() -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     node = begin(world)
     world.propose((Cancel(paid := submit(world, "pay", 1), "eve"),))
     sent = submit(world, "send", 3, paid)
@@ -130,7 +130,7 @@ def test_a_new_owner_finds_the_dependents_that_the_former_one_stored() -> None:
 
 
 def test_a_group_of_many_is_looked_at_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     begin(world)
     group = submit(world, "pay", 400)
     last = submit(world, "send", 1, group)
@@ -146,7 +146,7 @@ def test_a_group_of_many_is_looked_at_a_few_times(monkeypatch: pytest.MonkeyPatc
 def test_a_dependent_with_a_short_delay_does_not_ask_for_ever_after_a_failure(
     if_fails: str, state: str
 ) -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     begin(world)
     world.propose((Cancel(paid := submit(world, "pay", 1), "eve"),))
     now_ms = world.wall_ms
@@ -156,7 +156,7 @@ def test_a_dependent_with_a_short_delay_does_not_ask_for_ever_after_a_failure(
 
 
 def test_a_node_without_a_session_forgets_the_dependents_of_partitions_that_it_loses() -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     node = begin(world)
     world.propose((Cancel(paid := submit(world, "pay", 1), "eve"),))
     submit(world, "send", 3, paid)
@@ -168,7 +168,7 @@ def test_a_node_without_a_session_forgets_the_dependents_of_partitions_that_it_l
 
 
 def test_a_dependent_is_not_cancelled_if_the_failed_task_was_retried_while_the_node_had_no_session() -> None:
-    world = Linked(1, HANDLERS)
+    world = WorldOfDependents(1, HANDLERS)
     node = begin(world)
     paid = submit(world, "pay", 1)
     submit(world, "send", 1, paid, if_fails="cancel")

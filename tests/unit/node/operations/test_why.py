@@ -121,7 +121,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
                 event(431, EventKind.RESOLVED, fence=311, what="held", by="policy:hold",
                       reason="the check could not tell"),
             ),
-            aside="suspect",
+            parked="suspect",
         ),
         [
             *SUBMITTED,
@@ -144,8 +144,8 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
                 attempt(1, "n1", 311, Ending.RETRY, error="ValueError: no such account\nmore"),
                 attempt(2, "n3", 350, Ending.DEAD, error="ValueError: no such account."),
             ),
-            aside="dead",
-            aside_reason="2 attempts failed",
+            parked="dead",
+            parked_reason="2 attempts failed",
         ),
         [
             *SUBMITTED,
@@ -174,7 +174,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
     ),
     "revived by hand, on its way back into the log, a node missing": (
         facts(
-            "waiting", TaskState("waiting", 311, attempt=1, why="revived"), aside="dead",
+            "waiting", TaskState("waiting", 311, attempt=1, why="revived"), parked="dead",
             events=(event(500, EventKind.REVIVED, by="human:ana"),), unreachable=("n2", "n3"), stale=True,
         ),
         [
