@@ -230,7 +230,7 @@ def restored(
 ) -> None:
     """Say that this directory was put back from a copy, where nodes cannot notice it, or that it is a moved one."""
     from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
-    from oncekeeper.node.pools.evidence import forget, lives
+    from oncekeeper.node.pools.evidence import forget, incarnations
 
     cluster = open_here(directory_of(dir))
     if running := sorted(held_locks(cluster)):
@@ -249,8 +249,8 @@ def restored(
         for home in homes:
             # Delete the work journals. They may be older than the last run of the nodes, and would then prove
             # that tasks never started which have started.
-            for life in lives(home / "work"):
-                forget(home / "work", life)
+            for incarnation in incarnations(home / "work"):
+                forget(home / "work", incarnation)
         restore_note.write(wall_ms())
         said = "at the next start ids begin anew, and tasks that wait here are in doubt: they may have run"
     tell({"dir": str(cluster.dir), "nothing_ran": nothing_ran}, json, said)

@@ -5,7 +5,7 @@
 
 All of it runs on one event loop. Work that would block the loop runs in the log's thread, the history's thread or
 the workers. At the start, first the replica catches up. Then the node compares the ledger with the log, and opens a
-session. Only then does it take work, and tells the ledger what the work journals of its former lives prove.
+session. Only then does it take work, and tells the ledger what the work journals of its former incarnations prove.
 """
 
 from __future__ import annotations
@@ -139,9 +139,9 @@ class Node:
         self.is_restored = parts.restore_note.at_ms() > 0
         """The cluster goes on from a copy or a survivor, and must recover before it gives out ids or takes work."""
         if self.is_restored:
-            for life in parts.evidence.lives():
-                parts.evidence.forget(life)  # these journals do not know what ran after the copy was made
-        self.incarnation = self._process_life = parts.incarnations.next()
+            for each in parts.evidence.incarnations():
+                parts.evidence.forget(each)  # these journals do not know what ran after the copy was made
+        self.incarnation = self._own_journals = parts.incarnations.next()
         self.pools = parts.make_pools(self.incarnation, self._reports, self._pool_event)
         self._comparison = LedgerComparison(self.ledger, config.node_id, parts.roster)
         self.session = SessionKeeper(
@@ -336,7 +336,7 @@ class Node:
         """Catches up with the cluster, opens a session, and begins to take work."""
         await asyncio.gather(self._caught_up(), self._start_pools())
         # We may have caught up with a leader that does not know yet that it was deposed. Its ledger may lack a
-        # later life of this node, and joining under that life's number would continue its session and its claims.
+        # later incarnation of this node, and joining under that number would continue its session and its claims.
         while not await self._barrier():
             await asyncio.sleep(0.02)  # barrier() returns at once if the replica is being closed
         seen = self.ledger.last_incarnation(self.config.node_id)
@@ -345,7 +345,7 @@ class Node:
             raise OldCopy(self.config.data_dir, seen)
         self.parts.incarnations.joins()
         # The number of this process may be one that the ledger knows already: incarnations count seconds, and a new
-        # disk or a copy knows no earlier ones. Joining under it would continue the session of that earlier life.
+        # disk or a copy knows no earlier ones. Joining under it would continue the session of that earlier one.
         self.incarnation = self._next_incarnation(seen + 1)
         await self._versions.raise_new_ledger()
         await self._be_admitted()
@@ -501,7 +501,7 @@ class Node:
         """Stops the workers. When it returns, they have reported on all their tasks.
 
         Only a node that failed does not wait for workers that cannot be killed because they hang in the kernel.
-        They hold the locks of their journals, so the node's next life waits for them before it testifies.
+        They hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
         """
         stopping = asyncio.ensure_future(self.pools.stop(self.config.drain_ms_max / 1000))
         failed_s = 0.0
@@ -565,7 +565,7 @@ class Node:
         The work journals go on in the same directory, so their directory must name the new incarnation, too.
         """
         incarnation = self.parts.incarnations.next(at_least)
-        self.parts.evidence.name(self._process_life, incarnation)
+        self.parts.evidence.name(self._own_journals, incarnation)
         return incarnation
 
     def _joined(self, session: int, incarnation: int) -> None:

@@ -230,23 +230,23 @@ class HttpPart(Protocol):
 
 
 class EvidencePart(Protocol):
-    """The work journals of this node's former lives (node/pools/evidence.py)."""
+    """The work journals of this node's former incarnations (node/pools/evidence.py)."""
 
-    def lives(self) -> Mapping[int, Collection[int]]:
-        """Returns the lives whose journals are kept, and for each the incarnations that its journals name."""
+    def incarnations(self) -> Mapping[int, Collection[int]]:
+        """Returns the incarnations whose journals are kept, and the numbers that each one joined under."""
         ...
 
-    def name(self, life: int, incarnation: int) -> None:
-        """Notes that the journals of ``life`` will also tell of a later incarnation."""
+    def name(self, incarnation: int, number: int) -> None:
+        """Notes that the journals of ``incarnation`` will also have records under this higher number."""
         ...
 
-    async def read(self, life: int) -> Evidence: ...
+    async def read(self, incarnation: int) -> Evidence: ...
 
-    def forget(self, life: int) -> None: ...
+    def forget(self, incarnation: int) -> None: ...
 
 
 class IncarnationsPart(Protocol):
-    """The numbers of this node's lives (node/cluster/incarnation.py)."""
+    """The numbers of this node's incarnations (node/cluster/incarnation.py)."""
 
     def next(self, at_least: int = 0) -> int:
         """Returns a number above all earlier ones, at least ``at_least``. It is on the disk when this returns."""
@@ -257,7 +257,7 @@ class IncarnationsPart(Protocol):
         ...
 
     def joins(self) -> None:
-        """Call it before this life joins the cluster."""
+        """Call it before this incarnation joins the cluster."""
         ...
 
     def distrust(self) -> None:

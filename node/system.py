@@ -45,7 +45,7 @@ from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
 from oncekeeper.node.peers import PeerClient
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
-from oncekeeper.node.pools.evidence import Evidence, forget, lives, name_incarnation, read_testimony
+from oncekeeper.node.pools.evidence import Evidence, forget, incarnations, name_incarnation, read_testimony
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePart
 from oncekeeper.node.recovery.copied import forget_copied
@@ -103,23 +103,23 @@ def log_parts(config: NodeConfig, wake_ports: Collection[int]) -> tuple[LogPart,
 
 
 class WorkJournals:
-    """EvidencePart over the directories with the work journals of this node's lives."""
+    """EvidencePart over the directories with the work journals of this node's incarnations."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._directory = config.data_dir / "work"
 
-    def lives(self) -> dict[int, frozenset[int]]:
-        return lives(self._directory)
+    def incarnations(self) -> dict[int, frozenset[int]]:
+        return incarnations(self._directory)
 
-    def name(self, life: int, incarnation: int) -> None:
-        name_incarnation(self._directory, life, incarnation)
+    def name(self, incarnation: int, number: int) -> None:
+        name_incarnation(self._directory, incarnation, number)
 
-    async def read(self, life: int) -> Evidence:
-        # Read in a thread, because this waits until the workers of that life are gone.
-        return await asyncio.to_thread(read_testimony, self._directory, life)
+    async def read(self, incarnation: int) -> Evidence:
+        # Read in a thread, because this waits until the workers of that incarnation are gone.
+        return await asyncio.to_thread(read_testimony, self._directory, incarnation)
 
-    def forget(self, life: int) -> None:
-        forget(self._directory, life)
+    def forget(self, incarnation: int) -> None:
+        forget(self._directory, incarnation)
 
 
 def journal_limits(entries_max: int) -> Limits:

@@ -91,7 +91,7 @@ class Replica:
     _met: tuple[int, Members] = field(default=(0, Members(())), init=False)
     """A committed list of which another node has told us, and the index of its entry."""
 
-    # --- life ---------------------------------------------------------------------------------------------------
+    # --- start and stop -----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Opens the store, replays the journal, and begins to listen. If that raises, nothing is left running."""

@@ -116,7 +116,7 @@ class Nodes(NodeProcesses):
         self._watchers: list[threading.Thread] = []
         self._positions: dict[int, int] = {}
 
-    # --- life -----------------------------------------------------------------------------------------------
+    # --- start and stop -------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Heals all faults, and ends all processes that were started here."""

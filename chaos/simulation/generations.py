@@ -170,7 +170,7 @@ class _Site:
 def _snapshot(machine: Machine) -> Callable[[Machine], None]:
     """Returns a function that gives another machine this one's disk, as it is now."""
     contents = {path: machine.files.read(path) for path in machine.files.disk.names}
-    lives = {number: life.copy(0) for number, life in machine.lives.items()}
+    incarnations = {number: each.copy(0) for number, each in machine.incarnations.items()}
     numbers = machine.incarnation, machine.joined
 
     def give(target: Machine) -> None:
@@ -180,7 +180,9 @@ def _snapshot(machine: Machine) -> Callable[[Machine], None]:
         target.files = SimulatedFiles(disk)
         target.files.make_directory(DATA)
         is_own = target.name == machine.name
-        target.lives = {number: life.copy(0) for number, life in lives.items()} if is_own else {}
+        target.incarnations = (
+            {number: each.copy(0) for number, each in incarnations.items()} if is_own else {}
+        )
         target.incarnation, target.joined = numbers if is_own else (0, 0)
         target.is_copy = False
 

@@ -105,9 +105,9 @@ class Judge(RunRecord):
             self.violated(11, f"{node} applies index {index}, which {holders} of {voters} voters have synced")
 
     def applied(
-        self, node: str, index: int, payload: bytes, effects: c.Effects, ledger: Ledger, life: int
+        self, node: str, index: int, payload: bytes, effects: c.Effects, ledger: Ledger, incarnation: int
     ) -> None:
-        self._reached[life] = index
+        self._reached[incarnation] = index
         known = self.canonical.get(index)
         if known is not None:
             if known != payload:
@@ -132,12 +132,12 @@ class Judge(RunRecord):
         if index % DIGEST_EVERY == 0:
             self.digest(node, index, ledger)
 
-    def restored(self, node: str, life: int, index: int) -> None:
+    def restored(self, node: str, incarnation: int, index: int) -> None:
         """Checks that a snapshot takes a node forward. Otherwise the node would answer from an older state."""
-        reached = self._reached.get(life, 0)
+        reached = self._reached.get(incarnation, 0)
         if index < reached:
             self.violated(11, f"{node} goes back to a snapshot of index {index}, having applied {reached}")
-        self._reached[life] = index
+        self._reached[incarnation] = index
 
     def _measured(self, proposal: c.Proposal) -> None:
         """Checks that no leader adds more to ledger time than has passed since it started."""

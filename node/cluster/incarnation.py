@@ -1,15 +1,15 @@
-"""Numbers the lives of a node (its *incarnations*), and notices when the node's directory is a copy.
+"""Numbers the *incarnations* of a node (its runs), and notices when the node's directory is a copy.
 
 A copy may be older than what the node did last. Then it lacks votes, claims and started tasks.
 
-The file ``incarnation`` holds the number, and the time at which the file itself was made. Each life makes the
+The file ``incarnation`` holds the number, and the time at which the file itself was made. Each start makes the
 file anew. The file system keeps that time, and no program can set it. So if the file was copied (by cp, rsync or
 tar), the two times differ.
 
 This does not work if the file system does not keep the time, or if a snapshot of the whole file system or virtual
 machine was restored. Then the ledger may know a later incarnation than the directory (``is_behind``). For that
-comparison the file has a third number: the last incarnation that may have joined the cluster. A life that ended
-before it could ask the ledger does not change this number. The fourth number is the file's format.
+comparison the file has a third number: the last incarnation that may have joined the cluster. An incarnation that
+ended before it could ask the ledger does not change this number. The fourth number is the file's format.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NO_BIRTH = 1  # no file was made at this time, so the next start treats the dire
 
 
 class Incarnations:
-    """The lives of one node, as its directory knows them."""
+    """The incarnations of one node, as its directory knows them."""
 
     def __init__(self, directory: Path) -> None:
         """Reads the file, if there is one. Raises ValueError if it is wrong, and ConfigError if it is newer."""
@@ -45,7 +45,8 @@ class Incarnations:
         written_ns = int(fields[1]) if len(fields) > 1 else 0  # release 107214b7 wrote the number alone
         real_ns = birth_ns(self._path) if written_ns else 0
         self.was_overtaken = written_ns == NO_BIRTH
-        """Whether the last life found out that the cluster knows a later one than this directory (``distrust``)."""
+        """Whether the last incarnation found out that the cluster knows a later one than this directory
+        (``distrust``)."""
         self.is_copy = self.was_overtaken or (bool(real_ns) and real_ns != written_ns)
         self._joined = int(fields[2]) if len(fields) > 2 else self.last
         # The ledger need not be compared with a new directory, which has no data, nor with a copy,

@@ -208,7 +208,7 @@ class ScheduleFirer:
     _unwritable: dict[str, _Pause] = field(factory=dict, init=False)
     """Queues whose last firings could not be written."""
 
-    # --- life ------------------------------------------------------------------------------------------------
+    # --- start and stop --------------------------------------------------------------------------------------
 
     def wake(self) -> None:
         """Call it when this node has become the leader, or when schedules have changed."""

@@ -1,7 +1,7 @@
-"""Finds out what the work journals of a node's former life prove about its tasks.
+"""Finds out what the work journals of a node's former incarnation prove about its tasks.
 
-Each life of the node has a directory ``work/<incarnation>/`` with its journals and a manifest that names them. The
-manifest is written before the first work is handed over. The rules of evidence are:
+Each incarnation of the node has a directory ``work/<incarnation>/`` with its journals and a manifest that names
+them. The manifest is written before the first work is handed over. The rules of evidence are:
 
 - The state bytes of a sound record are facts, if the machine has not been restarted since: the worker stored them
   in order.
@@ -12,10 +12,10 @@ manifest is written before the first work is handed over. The rules of evidence 
 - A copied journal is no evidence, because it may be older than the work. The manifest has the time at which each
   journal was made, and a copy has another time (raft/storage/files.py: birth_ns).
 
-A process joins the cluster under an incarnation that is above all that the ledger has seen. If it loses its session
-and joins again, it continues with the same journals under a later one. The file ``also`` in their directory names
-these incarnations, so that journals are never used as evidence about another life. The number of the directory
-itself proves nothing: after the loss of a disk, an earlier life may have had the same one.
+An incarnation joins the cluster under a number that is above all that the ledger has seen. If it loses its session
+and joins again, it continues with the same journals under a higher number. The file ``also`` in their directory has
+all these numbers, so that journals are never used as evidence about another incarnation. The number of the
+directory itself proves nothing: after the loss of a disk, an earlier incarnation may have had the same one.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from oncekeeper.worker.work_journal import State
 MANIFEST = "manifest.json"
 ALSO = "also"
 NAMED_HERE = 0
-"""Stands in ``also`` if that file names all incarnations. Without it, the directory's number counts, too."""
+"""Stands in ``also`` if that file has all numbers. Without it, the directory's number counts, too."""
 LOCK_POLL_S = 0.01
 
 _FACTS = {
@@ -92,17 +92,17 @@ def write_manifest(directory: Path, incarnation: int, boot_id: str, files: tuple
     draft.rename(directory / MANIFEST)
 
 
-def lives(work_dir: Path) -> dict[int, frozenset[int]]:
-    """Returns the lives whose journals are kept, ascending, and the incarnations that each one worked under."""
+def incarnations(work_dir: Path) -> dict[int, frozenset[int]]:
+    """Returns the incarnations whose journals are kept, ascending, and the numbers that each one joined under."""
     if not work_dir.is_dir():
         return {}
     found = sorted(int(entry.name) for entry in work_dir.iterdir() if entry.name.isdecimal())
-    return {life: _incarnations(work_dir, life) for life in found}
+    return {incarnation: _numbers(work_dir, incarnation) for incarnation in found}
 
 
-def _incarnations(work_dir: Path, life: int) -> frozenset[int]:
-    named = frozenset(_named(work_dir / str(life)))
-    return named - {NAMED_HERE} if NAMED_HERE in named else named | {life}
+def _numbers(work_dir: Path, incarnation: int) -> frozenset[int]:
+    named = frozenset(_named(work_dir / str(incarnation)))
+    return named - {NAMED_HERE} if NAMED_HERE in named else named | {incarnation}
 
 
 def _named(directory: Path) -> Iterator[int]:
@@ -115,16 +115,15 @@ def _named(directory: Path) -> Iterator[int]:
             yield int(line)
 
 
-def name_incarnation(work_dir: Path, life: int, incarnation: int) -> None:
-    """Notes that the journals of ``life`` will have records of this incarnation.
-    Call it before that one is used.
+def name_incarnation(work_dir: Path, incarnation: int, number: int) -> None:
+    """Notes that the journals of ``incarnation`` will have records under this number. Call it before joining.
 
     The file is not synced, because after a power loss these journals are no evidence anyway.
     """
-    directory = work_dir / str(life)
+    directory = work_dir / str(incarnation)
     if directory.is_dir():  # a node without an application has no workers, and no journals
         with open(directory / ALSO, "a") as file:
-            file.write(f"{incarnation}\n")
+            file.write(f"{number}\n")
 
 
 def forget(work_dir: Path, incarnation: int) -> None:
@@ -134,11 +133,12 @@ def forget(work_dir: Path, incarnation: int) -> None:
 
 
 def forget_unused(work_dir: Path) -> None:
-    """Deletes the journals of lives that ended before they joined the cluster. They cannot tell of any task, and a
-    node that fails at each start would fill the disk with them. Call it before this life makes its journals."""
-    for life, incarnations in lives(work_dir).items():
-        if not incarnations or not (work_dir / str(life) / MANIFEST).exists():
-            forget(work_dir, life)
+    """Deletes the journals of incarnations that ended before they joined the cluster. They cannot tell of any task,
+    and a node that fails at each start would fill the disk with them. Call it before this incarnation makes its
+    journals."""
+    for incarnation, numbers in incarnations(work_dir).items():
+        if not numbers or not (work_dir / str(incarnation) / MANIFEST).exists():
+            forget(work_dir, incarnation)
 
 
 def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Evidence:

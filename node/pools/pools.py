@@ -125,7 +125,7 @@ class WorkerPools:
         self.questions = Questions(self.submit)
         self.outbox = OutboxQuestions(self._outbox_process)
 
-    # --- life --------------------------------------------------------------------------------------------------
+    # --- start and stop ----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Makes the journals and starts the workers. Returns when the handlers are known. Raises WorkerStartError.

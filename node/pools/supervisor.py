@@ -96,7 +96,7 @@ class WorkerSupervisor:
     def all(self) -> list[Slot]:
         return [slot for slots in self.slots.values() for slot in slots]
 
-    # --- life --------------------------------------------------------------------------------------------------
+    # --- start and stop ----------------------------------------------------------------------------------------
 
     async def start(self, lease_ns: int) -> None:
         self._loop = asyncio.get_running_loop()

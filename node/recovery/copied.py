@@ -19,7 +19,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 
 class OldCopy(Exception):
-    """The ledger has seen a later life of this node than its directory knows of."""
+    """The ledger has seen a later incarnation of this node than its directory knows of."""
 
     def __init__(self, directory: Path, seen: int) -> None:
         super().__init__(
@@ -32,8 +32,8 @@ def forget_copied(directory: Path, evidence: EvidencePart, files: Files = OS_FIL
     """Moves the Raft store of a copied directory away, and deletes its work journals.
     May be repeated after a crash."""
     moved = distrust_store(directory / "raft", files)
-    for life in evidence.lives():
-        evidence.forget(life)
+    for incarnation in evidence.incarnations():
+        evidence.forget(incarnation)
     _log.critical(
         "%s is a copy, perhaps an older one, so it proves nothing: its Raft store was moved to %s, and its work "
         "journals were deleted. This node learns anew from its peers, without a vote until it has caught up. Tasks "

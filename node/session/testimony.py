@@ -1,6 +1,6 @@
-"""After a restart: tells the ledger what the old work journals prove about the claims of this node's former lives.
+"""After a restart: tells the ledger what the old work journals prove about the claims of former incarnations.
 
-The journals of each life (node/pools/evidence.py) name claims and how far they came. If the journals are
+The journals of each incarnation (node/pools/evidence.py) name claims and how far they came. If the journals are
 complete, a claim that they do not name was never handed to a worker. If they are not complete, nobody knows whether
 it has started. The node says so, because then the handler's check can begin at once instead of waiting
 for a testimony that cannot come.
@@ -35,19 +35,19 @@ IDS_MAX = 100_000  # of one Testify command
 
 @define(eq=False, slots=False)
 class Testifier:
-    """Reads the journals of former lives each time that the node has joined,
-    and tells the ledger what they prove.
+    """Reads the journals of former incarnations each time that the node has joined, and tells the ledger what
+    they prove.
 
-    ``process_life``: the incarnation under which this process began to write journals."""
+    ``own_journals``: the incarnation under which this process began to write journals."""
 
     _node: str
-    _process_life: int
+    _own_journals: int
     _evidence: EvidencePart
     _ledger: Ledger
     _proposer: Proposer
 
     async def speak(self, incarnation: int, recovered_until: int = 0) -> None:
-        """Tells the ledger what the journals of former lives prove, then deletes these journals.
+        """Tells the ledger what the journals of former incarnations prove, then deletes these journals.
 
         They prove nothing about claims up to the entry ``recovered_until``: the ledger was put back after it, so
         the task may have run under a later claim."""
@@ -55,30 +55,32 @@ class Testifier:
             run for run in self._ledger.suspects_of(self._node) if run.suspect.incarnation < incarnation
         ]
         evidence = self._evidence
-        known = evidence.lives()
-        kept = [life for life in known if life != self._process_life]
+        known = evidence.incarnations()
+        kept = [each for each in known if each != self._own_journals]
         read = {}
         provable = [run for run in suspects if run.suspect.fence > recovered_until]
-        for claimed, life in lives(provable, known).items():
-            if life == self._process_life:
+        for claimed, writer in writers(provable, known).items():
+            if writer == self._own_journals:
                 continue  # we joined again without a restart: our own pools report these claims
-            read[claimed] = await evidence.read(life)
+            read[claimed] = await evidence.read(writer)
             if read[claimed].why:
-                _log.warning("the work journals of incarnation %d: %s", life, read[claimed].why)
+                _log.warning("the work journals of incarnation %d: %s", writer, read[claimed].why)
         for batch in testimonies(suspects, read, self._ledger.version):
             await self._proposer.propose((Testify(self._node, incarnation, batch),))
-        for life in kept:
-            evidence.forget(life)
+        for each in kept:
+            evidence.forget(each)
 
 
-def lives(suspects: Iterable[SuspectRun], known: Mapping[int, Collection[int]]) -> dict[int, int]:
-    """Returns, for each incarnation that left suspects, the life whose journals tell of it, if there is one.
+def writers(suspects: Iterable[SuspectRun], known: Mapping[int, Collection[int]]) -> dict[int, int]:
+    """Returns, for each number under which suspects were claimed, the incarnation that wrote their journals.
 
-    ``known``: for each life, the incarnations that its journals name. Only a named one counts: a directory that is
-    an older copy has sound and complete journals too, of another life.
+    ``known``: for each incarnation, the numbers that it joined under. Only these count: a directory that is an
+    older copy has sound and complete journals too, but of another incarnation.
     """
     left = {run.suspect.incarnation for run in suspects}
-    return {named: life for life, names in known.items() for named in sorted(left.intersection(names))}
+    return {
+        number: writer for writer, numbers in known.items() for number in sorted(left.intersection(numbers))
+    }
 
 
 def testimonies(
@@ -89,14 +91,14 @@ def testimonies(
     ``version``: that of the ledger."""
     older = OLDER_FACTS if version < PASTS_SINCE else {}
     marks: dict[int, RunMap[Fact]] = {}
-    for life in evidence.values():
-        for one in life.facts:
+    for each in evidence.values():
+        for one in each.facts:
             marks.setdefault(one.fence, RunMap()).set(one.ids, one.fact)
     said: list[Testimony] = []
     for run in suspects:
-        life_evidence = evidence.get(run.suspect.incarnation)
+        found = evidence.get(run.suspect.incarnation)
         unnamed = Fact.UNKNOWN
-        if life_evidence is not None and life_evidence.complete:
+        if found is not None and found.complete:
             unnamed = Fact.NEVER_STARTED
         at = 0
         for count, fact in marks.get(run.suspect.fence, RunMap[Fact]()).spans(run.ids):

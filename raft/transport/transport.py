@@ -80,7 +80,7 @@ class Transport:
     _pinger: asyncio.TimerHandle | None = field(default=None, init=False)
     _shared: tuple[Message, bytes] | None = field(default=None, init=False)
 
-    # --- life -------------------------------------------------------------------------------------------------
+    # --- start and stop ---------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Begins to listen and to dial. Raises OSError if the address is in use."""

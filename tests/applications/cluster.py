@@ -123,8 +123,10 @@ class Cluster(NodeProcesses):
     def has_lapses(self) -> bool:
         """Whether one process of a node has opened two sessions, so that it must have lost the first."""
         logs = {node: (self.cluster.node_dir(node) / "node.log").read_text() for node in self.names}
-        lives = [life for node, log in logs.items() for life in log.split(f"node {node}, pid ")]
-        return any(life.count(" opened, incarnation ") > 1 for life in lives)
+        incarnations = [
+            incarnation for node, log in logs.items() for incarnation in log.split(f"node {node}, pid ")
+        ]
+        return any(incarnation.count(" opened, incarnation ") > 1 for incarnation in incarnations)
 
     def is_whole(self) -> bool:
         try:

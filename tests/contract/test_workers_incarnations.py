@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper.node.pools import supervisor
 from oncekeeper.node.pools.events import WorkerStartError
-from oncekeeper.node.pools.evidence import lives, name_incarnation
+from oncekeeper.node.pools.evidence import incarnations, name_incarnation
 from oncekeeper.worker.messages import Ended
 from tests.support.worker_pool import bench, body, lines, until
 
@@ -36,14 +36,14 @@ def nap(path: str, pause_s: float) -> None:
 
 
 async def test_starts_that_fail_leave_the_journals_of_only_one_of_them(tmp_path):
-    for life in (1, 2, 3, 4):
+    for incarnation in (1, 2, 3, 4):
         with pytest.raises(WorkerStartError):
-            async with bench(tmp_path, app="missing:app", incarnation=life):
+            async with bench(tmp_path, app="missing:app", incarnation=incarnation):
                 pass
-        if life == 1:
-            name_incarnation(tmp_path, 1, 7)  # as if this life had joined, and may have run tasks
+        if incarnation == 1:
+            name_incarnation(tmp_path, 1, 7)  # as if this incarnation had joined, and may have run tasks
             (tmp_path / "0").mkdir()  # the disk was full before this one had a manifest
-    assert lives(tmp_path) == {1: {7}, 4: set()}
+    assert incarnations(tmp_path) == {1: {7}, 4: set()}
 
 
 async def test_a_moved_link_is_followed_when_the_code_is_changed_and_not_when_a_worker_dies(tmp_path):

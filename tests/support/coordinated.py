@@ -227,7 +227,7 @@ class FakeNode:
         self.assign()
 
     def testify(self, marks: dict[tuple[int, TaskId], Fact]) -> None:
-        """As a restarted node does: marks of the former life, and "never started" for claims without one."""
+        """As a restarted node does: marks of the former incarnation, and "never started" for claims without one."""
         for run in self.world.ledger.suspects_of(self.name):
             for task_id in run.ids:
                 fact = marks.get((run.suspect.fence, task_id), Fact.NEVER_STARTED)

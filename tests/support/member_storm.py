@@ -19,11 +19,11 @@ WISHES = (GET_VOTE, GET_VOTE, GET_VOTE, STAY)
 
 
 class TwoTruths(AssertionError):
-    """Two replicas, or two lives of one, do not agree on what was committed."""
+    """Two replicas, or two incarnations of one, do not agree on what was committed."""
 
 
 class Witness:
-    """Sees every entry that any life of any node applies, and every leader."""
+    """Sees every entry that any incarnation of any node applies, and every leader."""
 
     def __init__(self) -> None:
         self.applied: dict[int, bytes] = {}
@@ -108,7 +108,7 @@ class MemberStorm:
     def propose(self, by: str, after: int, members: Members) -> int:
         node = self.net[by]
         sequence = node.propose(encode_change(MembersChange(after, members)), MEMBERS)
-        self.changes.append((by, node.lives, sequence))
+        self.changes.append((by, node.incarnations, sequence))
         return sequence
 
     # --- the storm ----------------------------------------------------------------------------------------------

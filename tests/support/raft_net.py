@@ -149,12 +149,12 @@ class Node:
         self.snapshots = MemorySnapshots()
         self.origin = sum(name.encode())
         self.sequence = 0
-        self.lives = 0
+        self.incarnations = 0
         self.defer_background = False
         self.start()
 
     def start(self) -> None:
-        self.lives += 1
+        self.incarnations += 1
         self.machine = TallyMachine()
         self.woken = False
         self.queue: deque[bytes] = deque()

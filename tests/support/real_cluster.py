@@ -96,7 +96,7 @@ class RealCluster(NodeProcesses):
         self._watching = threading.Event()
         self._watcher: threading.Thread | None = None
 
-    # --- life -----------------------------------------------------------------------------------------------
+    # --- start and stop -------------------------------------------------------------------------------------
 
     def __enter__(self) -> RealCluster:
         return self

@@ -65,7 +65,7 @@ class IncarnationRecord:
     manifest: Manifest | None = None
     journals: dict[str, MemoryJournal] = field(default_factory=dict)
     also: tuple[int, ...] = ()
-    """The incarnations under which this life worked."""
+    """The numbers under which this incarnation joined."""
 
     def copy(self, born_ns: int) -> IncarnationRecord:
         """Returns a copy as ``cp -a`` makes it at this time."""
@@ -151,7 +151,7 @@ class Machine:
         self.random = world.random
         self.files = _empty_disk()
         self.boots = 1
-        self.lives: dict[int, IncarnationRecord] = {}
+        self.incarnations: dict[int, IncarnationRecord] = {}
         self.journals: dict[str, MemoryJournal] = {}
         self.workers: dict[int, MachineProcess] = {}
         self.workers_hang_until = 0.0
@@ -193,8 +193,8 @@ class Machine:
         # Directories and files survive, but any of their pages may be lost. The headers often survive, because they
         # were written long ago.
         old_too, share = self.random.random() < 0.3, self.random.choice((0.5, 0.9))
-        for life in self.lives.values():
-            for journal in life.journals.values():
+        for record in self.incarnations.values():
+            for journal in record.journals.values():
                 for page in range(0 if old_too else PAGE_BYTES, len(journal.data), PAGE_BYTES):
                     if self.random.random() < share:
                         journal.data[page : page + PAGE_BYTES] = bytes(
@@ -208,12 +208,12 @@ class Machine:
         """
         names = self.files.disk.names
         contents = {path: self.files.read(path) for path in names}
-        lives = {number: life.copy(0) for number, life in self.lives.items()}
+        incarnations = {number: each.copy(0) for number, each in self.incarnations.items()}
         numbers = self.incarnation, self.joined
 
         def put_back(part: str) -> None:
             born_ns = 0 if part.startswith("snapshot") else self.true_ns
-            self.lives = {number: life.copy(born_ns) for number, life in lives.items()}
+            self.incarnations = {number: each.copy(born_ns) for number, each in incarnations.items()}
             if part in ("directory", "snapshot of all but the store"):
                 self.incarnation, self.joined = numbers
             if part == "directory":

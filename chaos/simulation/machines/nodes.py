@@ -18,15 +18,15 @@ class SimulatedNodes:
         self.stay_down: set[str] = set()
         """Nodes that must not be restarted for now."""
         self._ended: list[Process] = []
-        self._lives = 0
+        self._incarnations = 0
 
     def start(self, name: str) -> None:
         old = self.processes.get(name)
         if (old is not None and old.alive) or name not in self._world.names:
             return
-        self._lives += 1
-        process = self.processes[name] = Process(self.machines[name], self._lives, self._process_ended)
-        self._world.judge.note(name, "BOOT", None, f"life {self._lives}")
+        self._incarnations += 1
+        process = self.processes[name] = Process(self.machines[name], self._incarnations, self._process_ended)
+        self._world.judge.note(name, "BOOT", None, f"incarnation {self._incarnations}")
         process.start()
 
     def power_off(self, name: str, loss: Loss = Loss.RANDOM) -> None:

@@ -101,16 +101,16 @@ class Wake:
 
 
 class Process:
-    def __init__(self, machine: Machine, life: int, on_end: Callable[[Process, bool], None]) -> None:
+    def __init__(self, machine: Machine, incarnation: int, on_end: Callable[[Process, bool], None]) -> None:
         """``on_end`` is called when the process has ended, and told whether its machine lost power."""
         world = self.world = machine.world
         self.machine = machine
         self.name = machine.name
-        self.life = life
+        self.incarnation = incarnation
         self.loop = ProcessLoop(
             world.scheduler,
             machine.clock,
-            10 * machine.number + life % 10,
+            10 * machine.number + incarnation % 10,
             machine.name,
             world.judge.callback_raised,
         )
@@ -202,7 +202,7 @@ class SimulatedRecorder(NoRecorder):
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._name = f"{process.name}/{process.life}"
+        self._name = f"{process.name}/{process.incarnation}"
         self._calls: dict[int, Call] = {}
         self._ops = itertools.count(1)
 
@@ -362,7 +362,7 @@ def build_parts(process: Process) -> Parts:
         on_restored: Callable[[int], None],
     ) -> Any:
         def applied(index: int, payload: bytes, result: Any) -> None:
-            world.judge.applied(process.name, index, payload, result, ledger, process.life)
+            world.judge.applied(process.name, index, payload, result, ledger, process.incarnation)
             on_applied(index, payload, result)
 
         def fatal(error: BaseException) -> None:
@@ -372,7 +372,7 @@ def build_parts(process: Process) -> Parts:
         def restored(index: int) -> None:
             world.judge.note(process.name, "RESTORED", None, f"index {index}")
             world.judge.reached.add("restored")
-            world.judge.restored(process.name, process.life, index)
+            world.judge.restored(process.name, process.incarnation, index)
             on_restored(index)
 
         return WatchedReplica(

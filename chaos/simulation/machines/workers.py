@@ -70,19 +70,19 @@ class SimulatedSupervisor(WorkerSupervisor):
     def _make_journals(self) -> None:
         machine = machine_here()
         names = [DOUBTS]
-        life = machine.lives[self._incarnation] = IncarnationRecord()
-        self.doubts.journal = self._memory(life, DOUBTS)
+        record = machine.incarnations[self._incarnation] = IncarnationRecord()
+        self.doubts.journal = self._memory(record, DOUBTS)
         for kind, name in self._slot_names():
             names.append(name)
-            self.slots[kind].append(Slot(kind, self._memory(life, name)))
-        births = tuple(life.journals[name].born_ns for name in names)
-        life.manifest = Manifest(1, self._incarnation, machine.boot_id, tuple(names), births)
+            self.slots[kind].append(Slot(kind, self._memory(record, name)))
+        births = tuple(record.journals[name].born_ns for name in names)
+        record.manifest = Manifest(1, self._incarnation, machine.boot_id, tuple(names), births)
 
-    def _memory(self, life: IncarnationRecord, name: str) -> MemoryJournal:
+    def _memory(self, record: IncarnationRecord, name: str) -> MemoryJournal:
         machine = machine_here()
         path = Path(f"/sim/{machine.name}/{self._incarnation}/{name}")
         journal = MemoryJournal(path, self._incarnation, machine.boot_id, machine.true_ns)
-        life.journals[name] = machine.journals[str(path)] = journal
+        record.journals[name] = machine.journals[str(path)] = journal
         return journal
 
 
@@ -333,15 +333,15 @@ class SimulatedEvidence:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
 
-    def lives(self) -> dict[int, tuple[int, ...]]:
-        return {number: life.also for number, life in sorted(self._machine.lives.items())}
+    def incarnations(self) -> dict[int, tuple[int, ...]]:
+        return {number: record.also for number, record in sorted(self._machine.incarnations.items())}
 
-    def name(self, life: int, incarnation: int) -> None:
-        if life in self._machine.lives:
-            self._machine.lives[life].also += (incarnation,)
+    def name(self, incarnation: int, number: int) -> None:
+        if incarnation in self._machine.incarnations:
+            self._machine.incarnations[incarnation].also += (number,)
 
-    async def read(self, life: int) -> Evidence:
-        record = self._machine.lives.get(life)
+    async def read(self, incarnation: int) -> Evidence:
+        record = self._machine.incarnations.get(incarnation)
         if record is None:
             return Evidence(False, (), "the manifest is missing")
         deadline = self._machine.clock.time() + 10.0
@@ -365,5 +365,5 @@ class SimulatedEvidence:
 
         return weigh(record.manifest, self._machine.boot_id, read, lambda name: record.journals[name].born_ns)
 
-    def forget(self, life: int) -> None:
-        self._machine.lives.pop(life, None)
+    def forget(self, incarnation: int) -> None:
+        self._machine.incarnations.pop(incarnation, None)

@@ -57,7 +57,7 @@ def _newest_before(suspects: Iterable[SuspectRun], known: Iterable[int]) -> dict
     return {
         run.suspect.incarnation: max(before)
         for run in suspects
-        if (before := [life for life in known if life <= run.suspect.incarnation])
+        if (before := [each for each in known if each <= run.suspect.incarnation])
     }
 
 
@@ -186,7 +186,7 @@ PLANTS = (
     Plant(
         "absence-is-proof",
         'an incomplete work journal proves "never started"',
-        edit(testimony, "testimonies", "life_evidence is not None and life_evidence.complete", "True"),
+        edit(testimony, "testimonies", "found is not None and found.complete", "True"),
     ),
     Plant(
         "snapshot-without-retries",
@@ -446,8 +446,8 @@ PLANTS = (
         "wrong-life-testifies",
         "a node testifies about its last session from the work journals of an earlier process",
         several(
-            functools.partial(replaced, testimony, "lives", _newest_before),
-            edit(testimony.Testifier, "speak", "lives(provable, known)", "lives(provable, kept)"),
+            functools.partial(replaced, testimony, "writers", _newest_before),
+            edit(testimony.Testifier, "speak", "writers(provable, known)", "writers(provable, kept)"),
         ),
         {"fault": "workers hang"},
     ),

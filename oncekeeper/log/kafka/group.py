@@ -100,7 +100,7 @@ class Group:
         self._versions = BrokerVersions()
         self._client_log.logger.addHandler(self._versions)
         self._turn = threading.Condition()
-        self._life = 0  # odd while the node is a member, or wants to be
+        self._membership = 0  # odd while the node is a member, or wants to be
         self._closing = False
         self._consumer: Consumer | None = None
         self._assigned: dict[int, int] = {}  # like ``positions``, but for the thread
@@ -108,7 +108,7 @@ class Group:
         self._subscribed: frozenset[str] = frozenset()
         self._topics_at = 0.0
         self._joined_at = 0.0  # when the node was last seen to be a member, or had no reason to be one
-        self._served = 0  # the value of _life for which the thread works
+        self._served = 0  # the value of _membership for which the thread works
         self._uncommitted = 0
         self._broken: Exception | None = None
         self._said = ""  # the present problem; cleared when something is read
@@ -127,9 +127,9 @@ class Group:
     def want(self, member: bool) -> None:
         """Joins or leaves the group. After leaving, this node has no partitions at once."""
         with self._turn:
-            if (self._life % 2 == 1) == member:
+            if (self._membership % 2 == 1) == member:
                 return
-            self._life += 1
+            self._membership += 1
             self._turn.notify()
         if not member:
             self.positions = {}
@@ -206,7 +206,7 @@ class Group:
         self._loop = None
         with self._turn:
             self._closing = True
-            self._life += self._life % 2
+            self._membership += self._membership % 2
             self._turn.notify()
         self._thread.join(timeout_s)
 
@@ -219,18 +219,18 @@ class Group:
     def _run(self) -> None:
         while True:
             with self._turn:
-                while self._consumer is None and self._life % 2 == 0 and not self._closing:
+                while self._consumer is None and self._membership % 2 == 0 and not self._closing:
                     self._turn.wait()
-                life, closing = self._life, self._closing
-            if self._consumer is not None and life != self._served:
+                membership, closing = self._membership, self._closing
+            if self._consumer is not None and membership != self._served:
                 self._leave()
             if closing:
                 return
-            if life % 2 == 0:
+            if membership % 2 == 0:
                 continue
             try:
                 if self._consumer is None:
-                    self._join(life)
+                    self._join(membership)
                 self._look_for_topics()
                 self._skip_stuck()
                 self._commit(self._consumer)
@@ -238,14 +238,14 @@ class Group:
             except Exception as error:  # noqa: BLE001 - a thread that died would leave a node that looks alive
                 self._failed(error)
 
-    def _join(self, life: int) -> None:
+    def _join(self, membership: int) -> None:
         if not self._is_claimed:
             self._claim()
             self._is_claimed = True
         settings = member_settings(self._settings, self._names.group, self.protocol)
         settings["on_commit"] = self._committed
         settings["error_cb"] = self._error
-        self._served = life
+        self._served = membership
         self._subscribed, self._topics_at = frozenset(), 0.0
         self._broken = None
         self._versions.forget()
@@ -530,9 +530,9 @@ class Group:
     def _tell(self) -> None:
         self._deliver(self._told, self._served, dict(self._assigned))
 
-    def _told(self, life: int, positions: dict[int, int]) -> None:
+    def _told(self, membership: int, positions: dict[int, int]) -> None:
         """Runs on the event loop. Ignores positions that belong to an earlier membership."""
-        if life == self._life:
+        if membership == self._membership:
             self.positions = positions
             if self._loop is not None:
                 self._on_change()

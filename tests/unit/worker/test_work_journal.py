@@ -17,7 +17,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.evidence import (
     Evidence,
     forget,
-    lives,
+    incarnations,
     name_incarnation,
     read_testimony,
     write_manifest,
@@ -225,18 +225,20 @@ def test_a_worker_that_still_runs_is_waited_for_and_then_counts_as_missing(tmp_p
     assert read_testimony(tmp_path, 7, wait_s=0.05).complete
 
 
-def test_lives_are_listed_with_the_incarnations_that_they_worked_under_and_forgotten(tmp_path: Path) -> None:
+def test_incarnations_are_listed_with_the_numbers_that_they_worked_under_and_forgotten(
+    tmp_path: Path,
+) -> None:
     make(tmp_path, "a")
     name_incarnation(tmp_path, 7, 9)
     name_incarnation(tmp_path, 8, 10)
-    assert lives(tmp_path) == {7: {9}}
+    assert incarnations(tmp_path) == {7: {9}}
     # By an earlier release, which also joined under the first number.
     (tmp_path / "7" / "also").write_text("9\n")
-    assert lives(tmp_path) == {7: {7, 9}}
+    assert incarnations(tmp_path) == {7: {7, 9}}
     (tmp_path / "7" / "also").write_text("9\n1")  # the process died while it wrote 10
-    assert lives(tmp_path) == {7: {7, 9}}
+    assert incarnations(tmp_path) == {7: {7, 9}}
     forget(tmp_path, 7)
-    assert lives(tmp_path) == {}
+    assert incarnations(tmp_path) == {}
 
 
 def test_a_copied_journal_is_no_evidence(tmp_path: Path) -> None:

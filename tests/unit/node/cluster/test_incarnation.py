@@ -17,7 +17,7 @@ from oncekeeper.node.system import WorkJournals
 from oncekeeper.raft.storage.store import open_store
 
 
-def test_each_life_has_a_higher_number_and_knows_its_directory_again(tmp_path: Path) -> None:
+def test_each_incarnation_has_a_higher_number_and_knows_its_directory_again(tmp_path: Path) -> None:
     first = Incarnations(tmp_path)
     number = first.next()
     second = Incarnations(tmp_path)
@@ -62,7 +62,7 @@ def test_a_directory_that_the_ledger_is_ahead_of_is_a_copy_from_the_next_start_o
     assert not again.is_behind(number + 1), "the copy was given up already"
 
 
-def test_a_life_that_ended_before_it_could_ask_the_ledger_hides_no_copy(tmp_path: Path) -> None:
+def test_an_incarnation_that_ended_before_it_could_ask_the_ledger_hides_no_copy(tmp_path: Path) -> None:
     first = Incarnations(tmp_path)
     first.joins()
     number = first.next()
@@ -103,7 +103,7 @@ def test_the_votes_and_journals_of_a_copy_are_given_up(tmp_path: Path) -> None:
     forget_copied(tmp_path, evidence)
     forget_copied(tmp_path, evidence)  # as after a crash in between
     journal, _ = open_store(tmp_path / "raft", "0" * 32, has_peers=True)
-    assert (journal.rejoining, journal.getCurrentTerm(), evidence.lives()) == (True, 0, {})
+    assert (journal.rejoining, journal.getCurrentTerm(), evidence.incarnations()) == (True, 0, {})
     journal.close()
 
 

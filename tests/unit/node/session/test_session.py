@@ -1,4 +1,4 @@
-"""A node's place in the cluster: its session, its partitions, and what it says about its former lives."""
+"""A node's place in the cluster: its session, its partitions, and what it says about its former incarnations."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.ports import Clock
 from oncekeeper.node.session.assignment import owned_by, owners
 from oncekeeper.node.session.session import Lease, SessionKeeper
-from oncekeeper.node.session.testimony import lives, testimonies
+from oncekeeper.node.session.testimony import testimonies, writers
 from oncekeeper.raft.ledger.codec import decode_proposal
 from oncekeeper.raft.ledger.commands import (
     Done,
@@ -184,7 +184,8 @@ def test_without_nodes_nothing_is_owned() -> None:
     assert owners(12, []) == {}
 
 
-# --- what a restarted node says about the claims of its former lives --------------------------------------------
+# --- what a restarted node says about the claims of its former incarnations
+# --------------------------------------------
 
 
 def suspect(ids: Ids, fence: int, incarnation: int = 7) -> SuspectRun:
@@ -219,7 +220,7 @@ def test_without_any_journal_everything_may_have_started() -> None:
     assert testimonies([suspect(Ids(((1, 3),)), 5)], {}, 5) == [(Testimony(5, Ids(((1, 3),)), Fact.STARTED),)]
 
 
-def test_only_the_life_whose_journals_name_an_incarnation_tells_of_its_claims() -> None:
+def test_only_the_incarnation_that_joined_under_a_number_tells_of_its_claims() -> None:
     runs = [suspect(Ids(((at, 1),)), 5, incarnation) for at, incarnation in enumerate((3, 10, 12, 13), 1)]
-    # The process of life 10 joined anew as 12. Life 13 has left no journals: the directory is an older copy.
-    assert lives(runs, {10: (10, 12), 15: (15,)}) == {10: 10, 12: 10}
+    # Incarnation 10 joined anew as 12. Incarnation 13 has left no journals: the directory is an older copy.
+    assert writers(runs, {10: (10, 12), 15: (15,)}) == {10: 10, 12: 10}
