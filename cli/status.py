@@ -137,7 +137,7 @@ def status(
 
 def _remarks(answer: dict[str, Any]) -> Iterator[str]:
     if answer["held"]:
-        yield f"{answer['held']:,} suspects wait for a human: oncekeeper suspect list"
+        yield f"{answer['held']:,} suspects wait for a person: oncekeeper suspect list"
     yield from _stuck(answer)
     for row in answer["nodes"]:
         if row.get("lacks"):

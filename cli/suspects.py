@@ -42,14 +42,14 @@ def list_suspects(
         return
     columns = ("id", "handler", "fence#", "node", "why", "since", "waits for")
     print_table(columns, [_cells(row) for row in answer["suspects"]])
-    note(f"{counted(answer['total'], 'suspect')}, of them waiting for a human: {answer['held']:,}")
+    note(f"{counted(answer['total'], 'suspect')}, of them waiting for a person: {answer['held']:,}")
     if answer["next"]:
         note(f"there are more: --after {answer['next']}")
 
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     reason = row["reason"] or "no reason was given"
-    waits_for = f"a human: {reason}" if row["held"] else "testimony or check"
+    waits_for = f"a person: {reason}" if row["held"] else "testimony or check"
     since = f"{row['since_ms_ago'] / 1000:.1f} s ago"
     return row["id"], row["handler"], row["fence"], row["node"], row["why"], since, waits_for
 
@@ -61,7 +61,7 @@ def rule(
     ] = None,
     executed: Annotated[bool, Option("--executed", help="They took effect: they are done.")] = False,
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
-    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a human now.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a person now.")] = False,
     fence: Annotated[
         int | None, Option(help="The `fence` that you looked at, for one ID; by default the present one.")
     ] = None,
@@ -109,12 +109,12 @@ def rule(
 @suspect_app.command("check")
 def check(
     ids: Annotated[list[str] | None, Argument(metavar="[ID]…", help="The suspects.")] = None,
-    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a human now.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a person now.")] = False,
     by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Ask the handlers' checks again, for suspects that wait for a human because their check could not tell."""
+    """Ask the handlers' checks again, for suspects that wait for a person because their check could not tell."""
     if bool(ids) == all_of_them:
         raise BadUsage("name the suspects, or say --all")
     api = connect(cluster)
@@ -156,7 +156,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def _held_suspects(api: Api) -> dict[str, int]:
-    """Returns the suspects that wait for a human, with their fences. The others wait for testimony or a check."""
+    """Returns the suspects that wait for a person, with their fences. The others wait for testimony or a check."""
     pages = api.pages("/v1/suspects", limit=RULE_MAX)
     return {row["id"]: row["fence"] for page in pages for row in page["suspects"] if row["held"]}
 

@@ -1,7 +1,7 @@
 """Suspects: tasks that may have run, because their claim was lost with its holder; and the evidence about them.
 
 A suspect stays until evidence closes it: testimony of the holder's node, the handler's check or policy, or a
-human's decision. The testimony "started" closes nothing, so it is recorded in the suspect. Any other testimony
+person's decision. The testimony "started" closes nothing, so it is recorded in the suspect. Any other testimony
 ("never started", "finished", "failed") closes the suspect. Each incarnation of a node can testify only once about
 an id and fence; its later testimonies change nothing.
 """
@@ -34,7 +34,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that testified "started", in the order in which they did."""
     held_by: str = ""
-    """Who ruled that a human must decide about this suspect; empty if nobody did."""
+    """Who ruled that a person must decide about this suspect; empty if nobody did."""
     held_reason: str = ""
 
     def started_by(self, incarnation: int) -> Suspect:

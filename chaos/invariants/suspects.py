@@ -45,7 +45,7 @@ def testimony_tells_the_truth(history: History) -> list[str]:
 def no_suspect_waits_where_evidence_exists(history: History) -> list[str]:
     """9: at the end no suspect waits that could have been decided without a person."""
     return [
-        f"{id_text(life.id)}: a suspect since index {life.suspected_at}, and its policy needs no human"
+        f"{id_text(life.id)}: a suspect since index {life.suspected_at}, and its policy needs no person"
         for life in lives(history).values()
         if life.state is LifeStage.SUSPECT
         and life.id in history.submitted

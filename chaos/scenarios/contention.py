@@ -108,7 +108,7 @@ def _rule_twice(stage: Stage) -> None:
         rows = [row for row in status["suspects"] if row["id"] == id_text(task_id) and row["held"]]
         return int(rows[0]["fence"]) if rows else 0
 
-    fence = eventually(f"task {id_text(task_id)} waits for a human", held)
+    fence = eventually(f"task {id_text(task_id)} waits for a person", held)
     ruling = {"ids": [id_text(task_id)], "verdict": "not_executed", "by": "ann", "reason": "looked"}
     refused, _ = nodes.post("/v1/suspects/rule", {**ruling, "fences": [fence - 1]}, RULE_S)
     taken, _ = nodes.post("/v1/suspects/rule", {**ruling, "fences": [fence]}, RULE_S)

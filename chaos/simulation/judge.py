@@ -226,7 +226,7 @@ class Judge(RunRecord):
                     text = f"claimed at {ledger.now_ms} ms of ledger time; its retry is due at {due}"
                     self.violated(12, f"{id_text(decision.id)}: {text}", decision.id)
             if isinstance(decision, h.Ruled) and decision.by.startswith("human:"):
-                self._ruled_by_human(decision)
+                self._ruled_by_person(decision)
             if isinstance(decision, h.Settled):
                 self._retried(decision, life, ledger.now_ms, delays.get((decision.id, decision.fence), 0))
             wrong = len(life.wrong)
@@ -250,11 +250,11 @@ class Judge(RunRecord):
                 text = f"{event.node} session {event.session} incarnation {event.incarnation}{why}"
                 self.note("ledger", type(event).__name__.upper(), None, f"{effects.index}: {text}")
 
-    def _ruled_by_human(self, ruled: h.Ruled) -> None:
+    def _ruled_by_person(self, ruled: h.Ruled) -> None:
         """Checks a person's ruling. People look at the effects before they rule, so a wrong ruling was meant for
         another claim."""
         if ruled.verdict is c.Verdict.NOT_EXECUTED and ruled.id in self._acted:
-            text = f'a human\'s "not executed" closes the claim of fence {ruled.fence}, and it took effect'
+            text = f'a person\'s "not executed" closes the claim of fence {ruled.fence}, and it took effect'
             self.violated(5, f"{id_text(ruled.id)}: {text}", ruled.id)
 
     def _retried(self, settled: h.Settled, life: TaskLife, now_ms: int, delay_ms: int) -> None:

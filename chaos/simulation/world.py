@@ -179,7 +179,7 @@ class World:
         """If above 0, clients retry dead tasks again and again."""
         self.pausing = self.moving = 0
         """If above 0, people pause their schedules, or reschedule tasks, more often."""
-        self.humans_away_until = 0.0
+        self.people_away_until = 0.0
         self.stalls: dict[str, float] = {}
         """For each node: how many seconds its disk needs for a sync."""
         self.crash_at: dict[str, str] = {}

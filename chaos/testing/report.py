@@ -95,7 +95,7 @@ class CrashReport(msgspec.Struct, frozen=True, kw_only=True):
         if self.lies:
             said = f"lied at {len(self.lies)} of them: {_places(self.lies)}"
         if self.unsure:
-            said += f"; it could not tell at {len(self.unsure)}, where a human would be asked"
+            said += f"; it could not tell at {len(self.unsure)}, where a person would be asked"
         return said
 
 

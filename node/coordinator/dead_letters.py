@@ -1,4 +1,4 @@
-"""Parks dead letters and suspects that wait for a human in the log's store (pure).
+"""Parks dead letters and suspects that wait for a person in the log's store (pure).
 
 Log entries that cannot be decoded are parked here, too.
 """

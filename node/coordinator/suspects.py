@@ -13,7 +13,7 @@ have run. Evidence decides. It is gathered in this order:
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
    A check that cannot tell is asked again, for ``check_wait_ms``: what it asks may be down, or restarting.
-3. *A human*: if the policy is ``hold``, or if no check could tell in that time. The task is parked (durably) and
+3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task is parked (durably) and
    ruled "held"; then the position of its partition may pass it.
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
@@ -95,9 +95,9 @@ class Suspects:
     returned: Left[TaskSlice] = field(factory=Left, init=False)
     """The pieces that are not suspects any more."""
     to_park: Left[tuple[TaskSlice, str]] = field(factory=Left, init=False)
-    """Those that a human must decide about, and why."""
+    """Those that a person must decide about, and why."""
     held: Left[TaskSlice] = field(factory=Left, init=False)
-    """Those that are held for a human. They were parked before, so the position may pass them."""
+    """Those that are held for a person. They were parked before, so the position may pass them."""
     unsure: Left[m.CheckUnsure] = field(factory=Left, init=False)
     """For which tasks a check could not tell for the first time."""
 
@@ -170,7 +170,7 @@ class Suspects:
             return True
         handler = doubt.piece.batch.handler
         if not handler:
-            # This is a log entry that cannot be decoded. Holding it for a human would be a dead end, because it
+            # This is a log entry that cannot be decoded. Holding it for a person would be a dead end, because it
             # could not be appended again.
             self._rule(doubt, Verdict.NOT_EXECUTED, "policy:undecodable", "what cannot be decoded never ran")
             return False
@@ -193,7 +193,7 @@ class Suspects:
             case "check" if info is not None:
                 self._check(doubt, info, effects)
             case "hold":
-                self._park(doubt, "the handler asks for a human where a task may have run")
+                self._park(doubt, "the handler asks for a person where a task may have run")
             case _:
                 if wait_ms := self._other_apps.wait_ms(handler, now_ms):
                     doubt.look_ms = now_ms + wait_ms

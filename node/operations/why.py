@@ -284,14 +284,14 @@ def _ruling(event: RecordedEvent, at: str) -> str:
         "restore": "The recovery of the cluster",
     }.get(event.by, f"{event.by or 'Somebody'}")
     if event.by.startswith("human:"):
-        by = event.by.removeprefix("human:") + ", a human,"
+        by = event.by.removeprefix("human:") + ", a person,"
     match event.what:
         case "executed":
             return f"{by} settled the doubt{at}: it counts as executed{why}."
         case "not executed":
             return f"{by} settled the doubt{at}: it had not taken effect{why}, so it may run again."
         case _:
-            return f"{by} left it for a human to decide{at}{why}."
+            return f"{by} left it for a person to decide{at}{why}."
 
 
 # --- the present state --------------------------------------------------------------------------------------
@@ -406,7 +406,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
     now = facts.standing
     if now.held_by:
         why = f" ({_line(now.held_reason)})" if now.held_reason else ""
-        yield f"It is a suspect, held for a human{why}: it waits for `oncekeeper suspect rule {id_text(facts.id)}`."
+        command = f"oncekeeper suspect rule {id_text(facts.id)}"
+        yield f"It is a suspect, held for a person{why}: it waits for `{command}`."
         return
     asked = (
         f"node {now.node} has testified that it may have run"
@@ -417,7 +418,7 @@ def _suspect(facts: Facts) -> Iterable[str]:
         "check": "the handler's check decides next",
         "rerun": "the handler's policy is to run it again",
         "skip": "the handler's policy is never to run it again",
-        "hold": "the handler's policy is to ask a human",
+        "hold": "the handler's policy is to ask a person",
     }.get(facts.on_doubt, "the handler's policy decides next")
     yield f"It is a suspect: {asked}, and {next_step}. Until then it neither runs nor counts as done."
     if facts.is_pulled:

@@ -72,7 +72,7 @@ class Verdict(IntEnum):
 
     EXECUTED = 1
     NOT_EXECUTED = 2
-    HELD = 3  # it stays a suspect until a human decides
+    HELD = 3  # it stays a suspect until a person decides
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
@@ -199,7 +199,7 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
-    """Closes suspects, or holds them until a human decides. NOT_EXECUTED allows the next attempt.
+    """Closes suspects, or holds them until a person decides. NOT_EXECUTED allows the next attempt.
 
     The ruling is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence.
     """
@@ -466,7 +466,7 @@ class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, tag="re"):
-    """A suspect was closed, or is held until a human decides."""
+    """A suspect was closed, or is held until a person decides."""
 
     ids: Ids
     fence: int

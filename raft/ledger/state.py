@@ -157,7 +157,7 @@ class Firing(msgspec.Struct, frozen=True, array_like=True):
 class Counts(msgspec.Struct, frozen=True):
     """How many ids are in each state.
 
-    ``suspect`` includes the ``held`` ones, about which a human must decide. ``retrying`` ids may be claimed again,
+    ``suspect`` includes the ``held`` ones, about which a person must decide. ``retrying`` ids may be claimed again,
     now or later."""
 
     executed: int
@@ -268,7 +268,7 @@ class LedgerState:
             self._tidy(old)
 
     def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
-        """Changes the evidence about suspects, or who holds them for a human. The fence stays the same."""
+        """Changes the evidence about suspects, or who holds them for a person. The fence stays the same."""
         self.states.set(ids, new)
         self.suspects_version += 1
         self.held += count * (bool(new.held_by) - bool(old.held_by))

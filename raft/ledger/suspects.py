@@ -3,7 +3,7 @@
     claimed --its session closes--> suspect
     suspect --testimony: finished--> executed        suspect --ruling: executed-->     executed
             --testimony: never started--> waiting            --ruling: not executed--> waiting (next attempt)
-            --testimony: failed--> waiting (next)            --ruling: held-->         suspect, for a human
+            --testimony: failed--> waiting (next)            --ruling: held-->         suspect, for a person
             --testimony: started, unknown--> suspect
 
 Only the node that had the claim can testify, in the same incarnation or a later one. Each incarnation can testify

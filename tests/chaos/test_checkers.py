@@ -245,7 +245,7 @@ def a_failed_attempt_took_effect(history: History) -> None:
     history.effects.append(h.Effect(6, 17, 1, 7 * S + 1))
 
 
-def every_failure_of_what_a_human_must_rule_on_took_effect(history: History) -> None:
+def every_failure_of_what_a_person_must_rule_on_took_effect(history: History) -> None:
     """The effects of a task that is tried again each time that its worker dies, though only a person may say so."""
     history.submitted[3] = h.Submitted(3, "hold", True, S)
     history.decisions[9] = h.Ruled(14, 3, 10, Verdict.NOT_EXECUTED, "human:ann", 6 * S + 1)
@@ -321,7 +321,7 @@ PLANTED: dict[Callable[[History], None], set[int]] = {
     a_session_lapses_inside_its_lease: {4},
     an_effect_follows_its_own_settle: {5},
     a_failed_attempt_took_effect: {2},
-    every_failure_of_what_a_human_must_rule_on_took_effect: {2},
+    every_failure_of_what_a_person_must_rule_on_took_effect: {2},
     a_cancelled_task_starts: {12},
     a_delayed_task_is_early: {12},
     no_progress: {13},

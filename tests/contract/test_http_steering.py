@@ -180,7 +180,7 @@ async def test_suspects_are_listed_with_pages_and_ruled_in_bulk(node: FakeNode, 
         ["ruled", "ruled", "no suspect"],
     )
     story = (await call.get("/v1/tasks/1/why")).body["story"]
-    assert any(sentence.startswith("ana, a human, settled the doubt") for sentence in story)
+    assert any(sentence.startswith("ana, a person, settled the doubt") for sentence in story)
     assert (await call.post("/v1/suspects/rule", ruling)).status == 409
 
 

@@ -229,7 +229,7 @@ class RealCluster(NodeProcesses):
         return eventually("a leader", look)
 
     def wait_idle(self) -> dict[str, Any]:
-        """Until nothing runs or waits, and no suspect is left but those that wait for a human."""
+        """Until nothing runs or waits, and no suspect is left but those that wait for a person."""
         seen: dict[str, Any] = {}
 
         def idle() -> bool:
@@ -335,7 +335,7 @@ class RealCluster(NodeProcesses):
     def check(self, *, open_suspects: bool = False, troubled: tuple[str, ...] = ()) -> h.History:
         """All nodes run and all is done: judge everything since the cluster was made.
 
-        ``open_suspects``: tasks that wait for a human may be there; else each acknowledged one has ended.
+        ``open_suspects``: tasks that wait for a person may be there; else each acknowledged one has ended.
         ``troubled``: nodes whose logs may tell of grave trouble; the others' must not.
         """
         status = self.wait_idle()

@@ -27,7 +27,7 @@ class AimedAtEvidence(Strikes):
         session."""
         world, draw = self.world, self.random
         world.favoured.append("wire")
-        world.humans_away_until = max(world.humans_away_until, until)
+        world.people_away_until = max(world.people_away_until, until)
         ends: list[Healer] = []
 
         def started(node: str, work: Work) -> None:
@@ -74,7 +74,7 @@ class AimedAtEvidence(Strikes):
         name = ""
         world.long_work += 1
         world.favoured.append("wire")
-        world.humans_away_until = max(world.humans_away_until, until)
+        world.people_away_until = max(world.people_away_until, until)
 
         def begun(node: str, work: Work) -> None:
             nonlocal name
@@ -119,7 +119,7 @@ class AimedAtEvidence(Strikes):
         put_back, copied = machine.copy(), self.nodes.processes.get(name)
         ends: list[Healer] = []
         world.favoured.append("wire")
-        world.humans_away_until = max(world.humans_away_until, until)
+        world.people_away_until = max(world.people_away_until, until)
         # A snapshot of a file system keeps the creation times of the files. It can only be recognised if the node
         # has restarted since then. So restart the node.
         if part.startswith("snapshot") or draw.random() < 0.5:

@@ -90,7 +90,7 @@ class Clients:
         for person in self.people:
             self.busy += 1
             world.scheduler.after(0.45, self.loop, self.loop.enter, self._begin_person, person)
-        world.scheduler.after(1.0, self.loop, self.loop.enter, self._begin_human)
+        world.scheduler.after(1.0, self.loop, self.loop.enter, self._begin_rulings)
 
     def _begin(self, number: int) -> None:
         self._run(self._client(number))
@@ -104,9 +104,9 @@ class Clients:
         self.busy -= 1
         await person.guard()
 
-    def _begin_human(self) -> None:
-        self._run(self._human())
-        self._run(self._slow_human())
+    def _begin_rulings(self) -> None:
+        self._run(self._rule_on_suspects())
+        self._run(self._rule_slowly())
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs a client, and reports its errors. Otherwise the run would wait for a client that has crashed."""
@@ -356,29 +356,29 @@ class Clients:
         if index < highest:
             judge.violated(3, f"a read behind a barrier sees index {index}, and {highest} was applied before")
 
-    # --- the human ----------------------------------------------------------------------------------------------
+    # --- rulings ------------------------------------------------------------------------------------------------
 
-    async def _human(self) -> None:
+    async def _rule_on_suspects(self) -> None:
         """A person who sometimes rules on suspects, after looking at their effects."""
         world, judge = self.world, self.world.judge
         while True:
             await asyncio.sleep(0.4)
-            if world.scheduler.now < world.humans_away_until:
+            if world.scheduler.now < world.people_away_until:
                 continue
             # People think before they rule, and the task may have changed by then.
             seen = [(task_id, fence, self.looked_at(task_id)) for task_id, fence in await self._held()]
             await asyncio.sleep(self.random.choice((0.0, 0.3, 1.0)))
             for task_id, fence, verdict in seen:
                 if await self.rule(task_id, verdict, fence):
-                    judge.reached.add("human ruling")
+                    judge.reached.add("a person's ruling")
 
-    async def _slow_human(self) -> None:
+    async def _rule_slowly(self) -> None:
         """A person who thinks for so long that the task has often been claimed again before the ruling."""
         world = self.world
         while True:
             await asyncio.sleep(0.3)
             held = await self._held()
-            if not held or world.scheduler.now < world.humans_away_until:
+            if not held or world.scheduler.now < world.people_away_until:
                 continue
             task_id, fence = self.random.choice(held)
             verdict, life = self.looked_at(task_id), world.judge.lives[task_id]

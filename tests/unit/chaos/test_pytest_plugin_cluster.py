@@ -244,12 +244,12 @@ def test_a_result_is_lost_with_its_worker_and_nothing_else(cluster: InMemoryClus
     assert handle.result(default="unknown") == "unknown"
 
 
-def test_what_asks_a_human_waits_for_one(cluster: InMemoryCluster) -> None:
+def test_what_asks_a_person_waits_for_one(cluster: InMemoryCluster) -> None:
     cluster.crash(hand_over, "end", times=2)
     done, again = cluster.submit(hand_over, 1), cluster.submit(hand_over, 2)
     cluster.run_until_idle()
     assert set(cluster.suspects()) == {done.id, again.id}
-    with pytest.raises(ResultTimeout, match="held for a human"):
+    with pytest.raises(ResultTimeout, match="held for a person"):
         done.result()
     cluster.rule(done, executed=True, reason="it is in the books")
     effects[2] = 0

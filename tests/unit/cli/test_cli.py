@@ -107,7 +107,7 @@ def test_without_json_a_person_gets_a_table(asking, capsys):
         assert run(["status"]) == 0
     said = capsys.readouterr()
     assert "executed   1,234" in said.out
-    assert "1 suspects wait for a human" in said.err
+    assert "1 suspects wait for a person" in said.err
 
 
 def test_a_person_learns_that_all_depends_on_the_only_voter(asking, capsys):
@@ -360,7 +360,7 @@ def test_waiting_in_vain_is_a_failure(asking):
     assert document["error"] == "not idle after 0 s: 2 waiting"
 
 
-def test_all_that_wait_for_a_human_are_ruled_under_the_fences_that_were_listed(asking):
+def test_all_that_wait_for_a_person_are_ruled_under_the_fences_that_were_listed(asking):
     def page(asked):
         first = "after" not in asked.path
         checked = {"id": "9", "fence": 5, "held": False}  # a check will tell: nobody's to rule on

@@ -110,7 +110,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             " Until then it neither runs nor counts as done.",
         ],
     ),
-    "a worker was lost, a human is asked": (
+    "a worker was lost, a person is asked": (
         facts(
             "suspect",
             TaskState("suspect", 311, 5, "n2", 4, 1, why="doubt", testified=(4,), held_by="policy:hold",
@@ -130,9 +130,9 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             " (signal 9). Whether it took effect was in doubt.",
             "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its worker process"
             " ended in the middle of the task, or the handler said that it is in doubt. It became a suspect.",
-            "The owner of its partition left it for a human to decide at 2026-05-28 20:26:45.000 UTC (the"
+            "The owner of its partition left it for a person to decide at 2026-05-28 20:26:45.000 UTC (the"
             " check could not tell).",
-            "It is a suspect, held for a human (the check could not tell): it waits for `oncekeeper"
+            "It is a suspect, held for a person (the check could not tell): it waits for `oncekeeper"
             " suspect rule 17`.",
         ],
     ),

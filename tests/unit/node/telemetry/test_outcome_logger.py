@@ -28,7 +28,7 @@ async def test_thousands_of_failures_are_a_few_lines_and_a_number(
         log.ended([attempt(1, 5, Ending.DONE)])
         log.ended(attempt(n, 1, Ending.RETRY) for n in range(1, 3001))
         log.ended([attempt(1, 2000, Ending.DEAD), attempt(5000, 1, Ending.DEAD, "shop.mail")])
-        log.park([ParkedTask("suspect", 9, b"", "the handler asks for a human", 0)], "shop.pay")
+        log.park([ParkedTask("suspect", 9, b"", "the handler asks for a person", 0)], "shop.pay")
         while "more tasks" not in caplog.text:  # pytest ends the test if this never comes
             await asyncio.sleep(0)
     said = [record.getMessage() for record in caplog.records]
@@ -36,7 +36,7 @@ async def test_thousands_of_failures_are_a_few_lines_and_a_number(
         *(f"task {n} failed, and will run again: ValueError: no such card" for n in range(1, 11)),
         *(f"task {n} became a dead letter: ValueError: no such card" for n in range(1, 11)),
         "task 5000 became a dead letter: ValueError: no such card",
-        "task 9 may have run, and waits for a person: the handler asks for a human",
+        "task 9 may have run, and waits for a person: the handler asks for a person",
         "2990 more tasks of shop.charge: failed, and will run again",
         "1990 more tasks of shop.charge: became a dead letter",
     ]
