@@ -572,7 +572,7 @@ class Node:
         _log.info("session %d opened, incarnation %d", session, incarnation)
         self.delays.joined()
         self.incarnation = incarnation
-        self._feed(m.SessionOpened(session))
+        self._feed(m.SessionBegan(session))
         self._assignment.assign()
         self.guard.hurry()
         self._spawn(self._testify(incarnation))

@@ -69,7 +69,7 @@ _node_fatal = Node._fatal
 def _fatal(node: Node, error: BaseException) -> None:
     """Records the error that stops a node, and then stops it as usual."""
     process = current.loop.process
-    process.service_failed(error)
+    process.node_failed(error)
     _node_fatal(node, error)
 
 

@@ -77,7 +77,7 @@ class MemoryNode:
         assert isinstance(answer, Joined)
         self.session = answer.session
         self.know_handlers()
-        self.feed(m.SessionOpened(self.session))
+        self.feed(m.SessionBegan(self.session))
         self.assign()
         self._testify()
 
@@ -145,7 +145,7 @@ class MemoryNode:
             case m.Park(ticket, tasks, notices=notices):
                 self._world.log.park(tasks)
                 self._world.append(notices)
-                self._events.append(m.AsideStored(ticket))
+                self._events.append(m.WasParked(ticket))
             case m.Confirm(ticket):
                 self._events.append(m.Confirmed(ticket))
             case m.AskOthers(handlers):

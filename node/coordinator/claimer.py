@@ -16,7 +16,7 @@ from oncekeeper.node.coordinator.in_flight import STUCK_MS, Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.pasts import by_past
 from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import State, TaskSlice, gather_ids, is_keyed, share_out
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
 from oncekeeper.raft.ledger.limits import Scopes
@@ -142,7 +142,7 @@ class Claimer:
             for part in others:
                 self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
             for part in free:
-                part.enter(State.CLAIMING)
+                part.enter(SliceState.CLAIMING)
                 self._lanes.claimed(part)
                 self._gate.claimed(lane, scopes, part.count)
                 alike = lane, scopes, is_keyed(part)
@@ -210,7 +210,7 @@ class Claimer:
             elif span.outcome is Outcome.LAPSED:
                 self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
             else:
-                piece.enter(State.SORTING)
+                piece.enter(SliceState.SORTING)
                 self._intake.route(piece, span)
 
 

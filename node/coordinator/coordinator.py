@@ -21,9 +21,9 @@ Rules that hold:
 - a position moves over a task only when the ledger has the task executed, dead or cancelled, or when the task was
   durably parked, or durably stored until it is due. Settle first, then commit: the reverse order loses the task in
   a crash;
-- "executed" is final, but "dead", "cancelled" and "held for a human" are not: somebody may have revived the task or
-  ruled on it. Then the task was appended again, and we may read this new copy while our replica of the ledger still
-  has the old state. So the coordinator believes these three only after a ``Confirm``.
+- "executed" is final, but "dead", "cancelled" and "held for a person" are not: somebody may have revived the task
+  or ruled on it. Then the task was appended again, and we may read this new copy while our replica of the ledger
+  still has the old state. So the coordinator believes these three only after a ``Confirm``.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Coordinator:
                     self._dispatcher.reported(report)
             case m.MoreToRead() | m.Tick():
                 pass
-            case m.SessionOpened(session):
+            case m.SessionBegan(session):
                 state.session = session
                 intake.session_opened()
             case m.SessionLost():
@@ -95,7 +95,7 @@ class Coordinator:
                 intake.assign(event)
             case m.HandlersKnown():
                 intake.know(event)
-            case m.AsideStored(ticket):
+            case m.WasParked(ticket):
                 self._dispatcher.parked(ticket)
             case m.Confirmed(ticket):
                 intake.confirmed(ticket)

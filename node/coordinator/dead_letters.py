@@ -17,7 +17,7 @@ from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
 from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch, encode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import State, TaskSlice
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 
@@ -155,7 +155,7 @@ class Parking:
     ) -> m.Park:
         """Parks the tasks of ``put``: a claim to settle once they are stored, or tasks that nobody has claimed."""
         piece = put.piece if isinstance(put, Closing) else put
-        piece.enter(State.PARKING)
+        piece.enter(SliceState.PARKING)
         ticket = next(self._numbers)
         self._storing[ticket] = put
         tasks = (

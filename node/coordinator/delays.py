@@ -46,7 +46,7 @@ from oncekeeper.node.coordinator.due_queue import DueQueue, EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.left_tasks import LeftRows
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import ResumedTasks, is_look
-from oncekeeper.node.coordinator.slices import LineName, State, TaskSlice, is_delayed, share_out
+from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, is_delayed, share_out
 from oncekeeper.raft.ledger.commands import Outcome
 
 HAND_ON_MS = 2_000
@@ -95,7 +95,7 @@ def is_far_retry(delay_ms: int) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class DueEntry:
     """A row that is due, and the log entry that belongs to it."""
 
     row: Delayed
@@ -166,7 +166,7 @@ class Delays:
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
         """Lets the piece wait in the store until ``due_ms``. If its partition has a new owner, that one does it."""
-        piece.enter(State.STORING)
+        piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
         if piece.row is None:
@@ -195,7 +195,7 @@ class Delays:
         if piece.row is None:
             self.until_resumed(piece, may_have_run)
             return
-        piece.enter(State.STORING)
+        piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self.left.leave(
                 (piece.batch.queue, piece.batch.handler), part_of(piece.row, piece.offset, piece.count)
@@ -214,7 +214,7 @@ class Delays:
         self._without_time(piece, when_executed(before.key, may_have_run))
 
     def _without_time(self, piece: TaskSlice, due_ms: int) -> None:
-        piece.enter(State.STORING)
+        piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
         if piece.row is None:
@@ -356,17 +356,17 @@ class Delays:
         else:
             self._due_queue.loaded(event.load, event.rows)
 
-    def fetched(self, event: m.DueFetched) -> list[Found]:
+    def fetched(self, event: m.DueFetched) -> list[DueEntry]:
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
         self._due_queue.put_off(event.rest)
         if self._wanted:
             self._wanted.difference_update(event.fetch.rows)
-        return [Found(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
+        return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
 
-    def enqueued(self, event: m.DueEnqueued) -> list[Found]:
+    def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
         """Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
         self._partitions.more(event.partitions)
-        return [Found(*each) for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.left)]
+        return [DueEntry(*each) for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.left)]
 
     def again(self, piece: TaskSlice) -> None:
         """Asks the store again about a piece that has waited in memory:
@@ -380,7 +380,7 @@ class Delays:
 
     def look_up(self, piece: TaskSlice) -> None:
         """Asks the store whether a task that is due by its message was rescheduled."""
-        piece.enter(State.STORING)
+        piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             self._to_look.append(piece)
             self.tasks += piece.count
@@ -419,7 +419,7 @@ class Delays:
         return runs
 
     def settled(self, piece: TaskSlice) -> None:
-        piece.enter(State.PASSED)
+        piece.enter(SliceState.PASSED)
         if piece.row is not None and self._partitions.is_ours(piece):
             self._due_queue.settled(piece.row, piece.offset, piece.count)
 

@@ -33,7 +33,7 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import Left, State, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_keyed
 from oncekeeper.raft.ledger.commands import Effects, Outcome, Resolved, Result, Settle
 
 HERE_MS = 2_000
@@ -155,7 +155,7 @@ class Dependents:
 
     def wait(self, piece: TaskSlice, before: Before, now_ms: int) -> None:
         """Keeps the piece in memory until the awaited task has ended."""
-        piece.enter(State.BLOCKED)
+        piece.enter(SliceState.BLOCKED)
         if not self._partitions.is_ours(piece):
             return
         self._number += 1
@@ -165,7 +165,7 @@ class Dependents:
 
     def cancel(self, piece: TaskSlice, failed: TaskId) -> None:
         """Cancels a dependent, because a task before it failed."""
-        piece.enter(State.BLOCKED)
+        piece.enter(SliceState.BLOCKED)
         if not self._partitions.is_ours(piece):
             return
         by = f"the failure of task {id_text(failed)}"

@@ -25,7 +25,7 @@ from collections.abc import Callable, Container, Iterator
 import msgspec
 
 from oncekeeper.log.delay_port import ENQUEUE, has_no_time
-from oncekeeper.node.coordinator.slices import LineName, State, TaskSlice, is_delayed
+from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, is_delayed
 from oncekeeper.raft.ledger.waiting_line import Turn
 
 PRIORITY_MS = 10_000
@@ -95,7 +95,7 @@ class FairQueues:
 
         ``since_ms``: if a limit holds for the piece, since when it could run, by the clock of ``now_ms``.
         """
-        piece.enter(State.READY)
+        piece.enter(SliceState.READY)
         is_due = piece.row is not None or (piece.is_delayed and piece.batch.then != ENQUEUE)
         if piece.turn is None and since_ms is not None:
             # Tasks that have only waited in the store for their turn are not ahead of those in the log.

@@ -15,7 +15,7 @@ import msgspec
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import State, TaskSlice
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.limits import Scopes
 from oncekeeper.worker.messages import Ended, Report, Work
 
@@ -132,7 +132,7 @@ class Working:
         it."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
-            part.enter(State.RUNNING)
+            part.enter(SliceState.RUNNING)
             part.turn = None
             number = next(self._numbers)
             work = msgspec.structs.replace(whole, number=number, ids=part.ids, bodies=part.bodies)

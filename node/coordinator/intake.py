@@ -15,12 +15,12 @@ from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.body_room import weight_of
 from oncekeeper.node.coordinator.dead_letters import batch_of
-from oncekeeper.node.coordinator.delays import DEFERRING_MAX, Found, due_by_message, is_far_retry, is_kept
-from oncekeeper.node.coordinator.forwarding import LOOK_MS
+from oncekeeper.node.coordinator.delays import DEFERRING_MAX, DueEntry, due_by_message, is_far_retry, is_kept
+from oncekeeper.node.coordinator.forwarder import LOOK_MS
 from oncekeeper.node.coordinator.joining import join
 from oncekeeper.node.coordinator.pasts import by_past, divided
 from oncekeeper.node.coordinator.second_copies import may_have_copies
-from oncekeeper.node.coordinator.slices import JoinedSlice, State, TaskSlice, is_keyed, share_out
+from oncekeeper.node.coordinator.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Outcome, Span
 
@@ -215,7 +215,7 @@ class Intake:
         """Sorts a piece again that has waited. If it came from the store, it is first fetched from there again,
         because somebody may have rescheduled it meanwhile."""
         if piece.row is None or self._state.delays is None:
-            piece.enter(State.SORTING)
+            piece.enter(SliceState.SORTING)
             self._sort(piece)
         else:
             self._state.delays.again(piece)
@@ -321,7 +321,7 @@ class Intake:
 
     def doubt_our_replica(self, piece: TaskSlice) -> None:
         """Sorts the piece after a Confirm, because our replica may be behind."""
-        piece.enter(State.CONFIRMING)
+        piece.enter(SliceState.CONFIRMING)
         self._unsure.append(piece)
 
     def confirm(self) -> None:
@@ -340,7 +340,7 @@ class Intake:
         if self._state.delays is not None:
             pieces = [piece for piece in pieces if not self._state.delays.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._copies.confirmed(each)]:
-            piece.enter(State.SORTING)
+            piece.enter(SliceState.SORTING)
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
                 if span.outcome is Outcome.SUSPECT:
                     self._confirmed_suspects(part)
@@ -388,7 +388,7 @@ class Intake:
                 for piece in self._state.delays.looked_up(event):
                     self.line_up(piece)
 
-    def _take_due(self, due: list[Found]) -> None:
+    def _take_due(self, due: list[DueEntry]) -> None:
         for found in due:
             row, item = found.row, found.item
             batch = batch_of(item)

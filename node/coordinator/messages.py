@@ -61,7 +61,7 @@ LedgerReads = reads.LedgerReads
 # --- events ---------------------------------------------------------------------------------------------------
 
 
-class SessionOpened(msgspec.Struct, frozen=True):
+class SessionBegan(msgspec.Struct, frozen=True):
     """The ledger opened a session for this node; claims may be made in its name."""
 
     session: int
@@ -69,7 +69,7 @@ class SessionOpened(msgspec.Struct, frozen=True):
 
 class SessionLost(msgspec.Struct, frozen=True):
     """The node stopped its work, or the ledger closed its session.
-    Nothing is claimed until the next SessionOpened."""
+    Nothing is claimed until the next SessionBegan."""
 
 
 class Assigned(msgspec.Struct, frozen=True):
@@ -148,7 +148,7 @@ class Reported(msgspec.Struct, frozen=True):
     reports: tuple[Report, ...]
 
 
-class AsideStored(msgspec.Struct, frozen=True):
+class WasParked(msgspec.Struct, frozen=True):
     """The answer to Park."""
 
     ticket: int
@@ -223,8 +223,8 @@ class Drain(msgspec.Struct, frozen=True):
 
 
 Event = (
-    SessionOpened | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
-    | AsideStored | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
+    SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
+    | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
     | EconomyChanged
 )  # fmt: skip

@@ -20,10 +20,10 @@ from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.left_tasks import LeftLine, LeftTasks
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.slices import LineName, State, TaskSlice
+from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice
 from oncekeeper.raft.ledger.commands import Outcome
 
-_WAITING = {Outcome.HELD: State.HELD, None: State.ELSEWHERE}
+_WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 READ_AGAIN_MIN = 256
 """Tasks of a second read. Most of them may belong to other lines."""
 
@@ -169,7 +169,7 @@ class Partitions:
 
     def settled(self, piece: TaskSlice) -> None:
         """The ledger has these tasks executed, dead or cancelled, or they were parked: the position may pass."""
-        piece.enter(State.PASSED)
+        piece.enter(SliceState.PASSED)
         if self.is_ours(piece):
             offsets = self._owned[piece.partition].offsets
             for first, count in piece.places():
@@ -207,7 +207,7 @@ class Partitions:
     def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None) -> None:
         """Lets the piece wait. ``why``: NEW if only the due time in its message is ahead; None if only another
         node has its handler; else the ledger's outcome."""
-        piece.enter(_WAITING.get(why, State.TIMED))
+        piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
             heapq.heappush(self._waiting, (until_ms, next(self._turns), piece, why))
 
@@ -337,7 +337,7 @@ class Partitions:
         them that wait in the store for room in their line.
         """
         early = [piece for _, _, piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
-        elsewhere = [piece for _, _, piece, _ in self._waiting if piece.state is State.ELSEWHERE]
+        elsewhere = [piece for _, _, piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
         waiting, delayed, suspects = _counts((*ready, *elsewhere)), _counts((*early, *kept)), _counts(doubted)
         views = []
         for number, partition in sorted(self._owned.items()):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from oncekeeper.dedup.ids import Ids, key_places
 from oncekeeper.dedup.pasts import Past
-from oncekeeper.node.coordinator.slices import State, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
 from oncekeeper.worker.causes import Cause, cause_of_text
@@ -99,7 +99,7 @@ class Closings:
         return bool(self._waiting)
 
     def append(self, closing: Closing) -> None:
-        closing.piece.enter(State.SETTLING)
+        closing.piece.enter(SliceState.SETTLING)
         self._waiting.append(closing)
 
     @property

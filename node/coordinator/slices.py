@@ -27,7 +27,7 @@ LineName = tuple[str, str]
 """A queue and a handler."""
 
 
-class State(Enum):
+class SliceState(Enum):
     """What this node does with the tasks of a slice now, as the end of a sentence for people."""
 
     SORTING = "has just read it"
@@ -47,10 +47,10 @@ class State(Enum):
     PASSED = "is done with it"
 
 
-_S = State
+_S = SliceState
 _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # to other nodes
 _LINKED: Final = frozenset({_S.BLOCKED, _S.CONFIRMING})  # the tasks before it are looked at
-MOVES: Final[Mapping[State, frozenset[State]]] = {
+MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     # to itself: after a Confirm a suspect that nobody holds is sorted anew
     _S.SORTING: _LEFT
     | _LINKED
@@ -98,7 +98,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     at: int
     count: int
     row: Delayed | None = None
-    state: State = State.SORTING
+    state: SliceState = SliceState.SORTING
     ready_ms: int = 0
     """Since when they could run (epoch), for people; 0: unknown."""
     weight: int = 0
@@ -111,7 +111,7 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Whether it waits and is counted in the lane APART. It is set before the piece waits for a claim."""
     _ids: Ids | None = None
 
-    def enter(self, state: State) -> None:
+    def enter(self, state: SliceState) -> None:
         if self.checks_moves and state not in MOVES[self.state]:
             raise WrongMove(f"{self} must not become {state.name}")
         self.state = state

@@ -11,7 +11,7 @@ from oncekeeper.node.coordinator.dead_letters import Parking
 from oncekeeper.node.coordinator.delays import Delays
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
-from oncekeeper.node.coordinator.forwarding import Forwarding
+from oncekeeper.node.coordinator.forwarder import Forwarder
 from oncekeeper.node.coordinator.in_flight import ClaimedIds, Working
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.limit_gate import LimitGate
@@ -49,7 +49,7 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         self.delays: Delays | None = None
         """None if the log keeps no delayed tasks."""
-        self.forwarding = Forwarding(settings.served, self.numbers)
+        self.forwarding = Forwarder(settings.served, self.numbers)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()
         self.working = Working(self.numbers)

@@ -39,7 +39,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerRead
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.pasts import by_past, divided
 from oncekeeper.node.coordinator.settlements import make_work, retry_delay_ms
-from oncekeeper.node.coordinator.slices import Left, State, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 
@@ -102,7 +102,7 @@ class Suspects:
     """For which tasks a check could not tell for the first time."""
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
-        piece.enter(State.IN_DOUBT)
+        piece.enter(SliceState.IN_DOUBT)
         self._suspects.append(_Doubt(piece, fence, 1, now_ms, now_ms))
 
     def drop(self, partitions: frozenset[int]) -> None:
@@ -280,7 +280,7 @@ class Suspects:
         """The log's store has parked the piece: proposes to hold it. Returns False if it is no suspect of ours."""
         for doubt in self._suspects:
             if doubt.piece is piece and doubt.step is _Step.PARKING:
-                piece.enter(State.IN_DOUBT)
+                piece.enter(SliceState.IN_DOUBT)
                 # After the colon is the text of an error. The parked task has it, too.
                 told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
                 self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))

@@ -141,7 +141,7 @@ class Performer:
                 if not has_attempt:
                     self._outcome_logger.park(tasks, handler)
                     self._counts.parked(tasks, handler)
-                self._spawn(self._store_aside(ticket, tasks, notices))
+                self._spawn(self._park(ticket, tasks, notices))
             case m.Confirm(ticket):
                 self._spawn(self._confirm(ticket))
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue():
@@ -194,14 +194,12 @@ class Performer:
                     await self._proposer.propose((Settle(claim.session, granted),))
         return tuple(_NOT_NOW if isinstance(command, Claim) else answer for command, answer in pairs)
 
-    async def _store_aside(
-        self, ticket: int, tasks: tuple[ParkedTask, ...], notices: tuple[TaskBatch, ...]
-    ) -> None:
+    async def _park(self, ticket: int, tasks: tuple[ParkedTask, ...], notices: tuple[TaskBatch, ...]) -> None:
         await self._log.run(lambda log: log.park(tasks))
         if notices:
             appended = await self._log.run(lambda log: log.append(notices))
             self._wake({each.partition for each in appended})
-        self.feed(m.AsideStored(ticket))
+        self.feed(m.WasParked(ticket))
 
     async def _forward(self, ticket: int, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
         await self._log.run(lambda log: _append_to(log, tasks))

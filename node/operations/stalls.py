@@ -34,7 +34,7 @@ from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.slices import State, TaskSlice
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.operations.why import limit_in_the_way
 from oncekeeper.node.pools.events import AtWork
@@ -52,11 +52,13 @@ BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
 """With so many tasks in memory, a node may read no more until they have run."""
 
-_ENDS_BY_ITSELF = frozenset({State.TIMED, State.HELD, State.IN_DOUBT, State.BLOCKED, State.PASSED})
+_ENDS_BY_ITSELF = frozenset(
+    {SliceState.TIMED, SliceState.HELD, SliceState.IN_DOUBT, SliceState.BLOCKED, SliceState.PASSED}
+)
 _CAUSES = {
-    State.READY: "start",
-    State.RUNNING: "worker",
-    State.ELSEWHERE: "elsewhere",
+    SliceState.READY: "start",
+    SliceState.RUNNING: "worker",
+    SliceState.ELSEWHERE: "elsewhere",
 }
 """The cause of a stall in each state. In all other states it is "step"."""
 
@@ -136,7 +138,7 @@ class StallWatch:
 
     def _of_tasks(self, firsts: Sequence[TaskSlice], now_ms: int) -> Iterator[_Group]:
         pieces = list(self._coordinator.in_hand())
-        alike: dict[tuple[str, str, State], list[TaskSlice]] = {}
+        alike: dict[tuple[str, str, SliceState], list[TaskSlice]] = {}
         for piece in pieces:
             alike.setdefault(_name_of(piece), []).append(piece)
         at_work, moved = self._at_work(), self._moved()
@@ -145,9 +147,9 @@ class StallWatch:
                 ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
             )
         for (queue, handler, state), some in alike.items():
-            if state is State.RUNNING:
+            if state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
-            elif state is State.READY:
+            elif state is SliceState.READY:
                 is_well = (self._counts.queue(queue), handler) in moved or self._may_wait(some[0], now_ms)
             else:
                 is_well = state in _ENDS_BY_ITSELF or self._is_stopped(queue)
@@ -177,7 +179,7 @@ class StallWatch:
     def _is_stopped(self, queue: str) -> bool:
         return self._node.ledger.paused(queue) or queue in self._coordinator.unserved_queues
 
-    def _group(self, name: Hashable, pieces: Sequence[TaskSlice], state: State) -> _Group:
+    def _group(self, name: Hashable, pieces: Sequence[TaskSlice], state: SliceState) -> _Group:
         known = self._standing.get(name, (None,))[0]
         piece = next((each for each in pieces if (each.partition, each.offset) == known), pieces[0])
         batch, cause = piece.batch, _CAUSES.get(state, "step")
@@ -222,7 +224,7 @@ class StallWatch:
         lines, by_partition = Counter[_Line](), dict[int, list[TaskSlice]]()
         for piece in pieces:
             by_partition.setdefault(piece.partition, []).append(piece)
-            if piece.state in (State.READY, State.STORING, State.FORWARDING):
+            if piece.state in (SliceState.READY, SliceState.STORING, SliceState.FORWARDING):
                 lines[piece.batch.queue, piece.batch.handler] += piece.count
         if sum(count for line, count in lines.items() if not ledger.limits.of(*line)) >= CROWDED:
             return
@@ -232,19 +234,19 @@ class StallWatch:
                 continue
             near = by_partition.get(first.partition, ())
             if not any(each.offset < first.end and first.offset < each.end for each in near):
-                yield self._group((first.partition, first.offset), [first], State.READY)
+                yield self._group((first.partition, first.offset), [first], SliceState.READY)
 
 
 _AT_ONCE = frozenset({"cancelled", "dead", "refused"})
 """Time changes nothing about these causes."""
 
 
-def _name_of(piece: TaskSlice) -> tuple[str, str, State]:
+def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
     """Returns the group of tasks in memory. A node that asks for a claim again and again has not got further."""
     return (
         piece.batch.queue,
         piece.batch.handler,
-        State.READY if piece.state is State.CLAIMING else piece.state,
+        SliceState.READY if piece.state is SliceState.CLAIMING else piece.state,
     )
 
 

@@ -17,7 +17,7 @@ from oncekeeper.declarations.limits import rate_text
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
-from oncekeeper.node.coordinator.slices import State
+from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.text.cutting import cut
@@ -107,7 +107,9 @@ def story(facts: Facts) -> list[str]:
     if facts.state in ("waiting", "delayed", "running", "suspect"):
         # A node may have read another copy of a claimed task. It finds that out only when it tries to claim it.
         is_claimed = facts.state in ("running", "suspect")
-        told.extend(each for each in facts.now if not (is_claimed and each.endswith(f"{State.READY.value}.")))
+        told.extend(
+            each for each in facts.now if not (is_claimed and each.endswith(f"{SliceState.READY.value}."))
+        )
         if facts.runs_apart:
             told.append(
                 "It was in a shared process that died, so it runs only in a process without other tasks."

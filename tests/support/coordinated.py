@@ -223,7 +223,7 @@ class FakeNode:
         assert isinstance(answer, Joined)
         self.session = answer.session
         self.feed(m.HandlersKnown(self.handlers, self.world.slots))
-        self.feed(m.SessionOpened(self.session))
+        self.feed(m.SessionBegan(self.session))
         self.assign()
 
     def testify(self, marks: dict[tuple[int, TaskId], Fact]) -> None:
@@ -268,7 +268,7 @@ class FakeNode:
                 self._events.append(m.WasRead(partition, epoch, tuple(items), end, not items))
             case m.Park(ticket, tasks):
                 self.world.log.park(tasks)
-                self._events.append(m.AsideStored(ticket))
+                self._events.append(m.WasParked(ticket))
             case m.Confirm(ticket):
                 self._events.append(m.Confirmed(ticket))
             case m.Forward(ticket, tasks):

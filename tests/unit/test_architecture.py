@@ -38,8 +38,6 @@ def test_every_folder_says_in_a_line_what_it_is_for():
 RECORDED_EVENTS = "chaos/recording/events.py"
 """Its classes may share names with others, because their names are part of the format of history.jsonl."""
 
-SHARED_NAMES = {"Found", "SessionOpened", "State"}
-
 
 @cache
 def classes_of(path: Path) -> list[ast.ClassDef]:
@@ -51,7 +49,7 @@ def classes_of(path: Path) -> list[ast.ClassDef]:
 def test_a_class_name_exists_once():
     files = [path for path in sources(ROOT) if path != ROOT / RECORDED_EVENTS]
     names = Counter(each.name for path in files for each in classes_of(path))
-    assert {name for name, count in names.items() if count > 1} <= SHARED_NAMES
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():

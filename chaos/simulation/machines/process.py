@@ -159,7 +159,7 @@ class Process:
         if not isinstance(error, JournalFailed | OSError):
             judge.violated(11, f"the replica of {self.name} stopped: {type(error).__name__}: {error}")
 
-    def service_failed(self, error: BaseException) -> None:
+    def node_failed(self, error: BaseException) -> None:
         """Called when a node has stopped because of an error. After a disk failure it must end soon. Any other
         cause is a violation."""
         self.world.scheduler.after(GONE_S, self.world.driver, self._must_be_gone)

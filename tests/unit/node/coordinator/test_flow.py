@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.learned_classes import (
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, MoreToRead
 from oncekeeper.node.coordinator.settlements import make_work
-from oncekeeper.node.coordinator.slices import MOVES, State, TaskSlice, WrongMove
+from oncekeeper.node.coordinator.slices import MOVES, SliceState, TaskSlice, WrongMove
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.queues import KINDS
@@ -292,7 +292,7 @@ def report(number: int, count: int) -> Report:
 def hand_over(working: Working, now_ms: int) -> int:
     """Hands a task of app.work to the workers, and returns the number of its Work."""
     one = piece("default", 1)
-    one.state = State.CLAIMING
+    one.state = SliceState.CLAIMING
     work = make_work(0, Mode.RUN, one, 1, 1, handler("app.work"))
     (dispatch,) = working.hand_over(one, work, session=1, chunk=1, now_ms=now_ms, wall_ms=0)
     return dispatch.work.number
@@ -373,11 +373,11 @@ def test_the_ledger_takes_the_length_of_each_kind_of_handler(kind: str) -> None:
 
 def test_a_slice_takes_only_the_moves_in_the_table() -> None:
     claimed = piece("a", 3)
-    claimed.enter(State.READY)
-    claimed.enter(State.CLAIMING)
+    claimed.enter(SliceState.READY)
+    claimed.enter(SliceState.CLAIMING)
     part = claimed.part(1, 1)
-    part.enter(State.RUNNING)
-    assert claimed.state is State.CLAIMING  # the rest of the slice is where it was
+    part.enter(SliceState.RUNNING)
+    assert claimed.state is SliceState.CLAIMING  # the rest of the slice is where it was
     with pytest.raises(WrongMove, match="must not become PASSED"):  # only what the ledger has settled
-        part.enter(State.PASSED)
-    assert set(MOVES) == set(State)
+        part.enter(SliceState.PASSED)
+    assert set(MOVES) == set(SliceState)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
-from oncekeeper.node.coordinator.slices import State
+from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.operations.why import Facts, LogEntryRef, story
 from oncekeeper.raft.ledger.ledger import TaskState
@@ -280,7 +280,7 @@ def test_a_node_without_evidence_is_not_said_to_have_seen_a_start() -> None:
 
 
 def test_a_claimed_task_is_not_said_to_wait_for_a_claim() -> None:
-    now = (f"Node n1 {State.READY.value}.", f"Node n2 {State.RUNNING.value}.")
+    now = (f"Node n1 {SliceState.READY.value}.", f"Node n2 {SliceState.RUNNING.value}.")
     assert story(facts("waiting", TaskState("new"), now=now[:1]))[-1] == now[0]
     assert story(facts("running", TaskState("claimed", 311, 5, "n2", 4, 1), now=now))[3:] == [now[1]]
 

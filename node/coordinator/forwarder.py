@@ -17,13 +17,13 @@ from collections.abc import Iterator, Mapping
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.slices import State, TaskSlice
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 
 LOOK_MS = 1_000
 """How often to look whether another node serves a queue, if its tasks cannot wait in the store."""
 
 
-class Forwarding:
+class Forwarder:
     def __init__(self, served: frozenset[str], numbers: Iterator[int]) -> None:
         """``served``: the queues that this node serves; empty: all."""
         self._served = served
@@ -51,7 +51,7 @@ class Forwarding:
         if not places:
             self.unserved |= {piece.batch.queue}
             return False
-        piece.enter(State.FORWARDING)
+        piece.enter(SliceState.FORWARDING)
         self.tasks += piece.count
         place = places[next(self._turns) % len(places)]
         self._waiting += [(place, part) for part in piece.unjoined()]
