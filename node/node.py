@@ -1,4 +1,4 @@
-"""The running node: starts its parts, joins the cluster, connects the parts with each other, and winds down.
+"""The running node: starts its parts, joins the cluster, and connects the parts with each other.
 
     replica --applied--> records, ownership, coordinator        pools --reports--> coordinator
     coordinator --effects--> replica, pools, log, records        wake, ticks ----> coordinator
@@ -6,23 +6,19 @@
 All of it runs on one event loop. Work that would block the loop runs in the log's thread, the history's thread or
 the workers. At the start, first the replica catches up. Then the node compares the ledger with the log, and opens a
 session. Only then does it take work, and tells the ledger what the work journals of its former incarnations prove.
+node/shutdown.py stops it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Coroutine, Mapping
 from typing import Any, cast
 
-from msgspec.structs import replace
-
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.plugins import plugin_of
-from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.api import Unavailable
 from oncekeeper.node.chaos_hooks import CrashPoint, UnseenTasks
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.code.deployer import Deployer
@@ -40,14 +36,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.history.model import recorded
-from oncekeeper.node.leader.delay_cleaner import DelayCleaner
-from oncekeeper.node.leader.log_cleaner import LogCleaner
-from oncekeeper.node.leader.member_keeper import MemberKeeper
-from oncekeeper.node.leader.memory_renewer import MemoryRenewer
-from oncekeeper.node.leader.schedule_firer import ScheduleFirer
-from oncekeeper.node.leader.silent_nodes import SilentNodes
-from oncekeeper.node.leader.task_requeuer import TaskRequeuer
-from oncekeeper.node.leader.version_raiser import VersionRaiser
+from oncekeeper.node.leader.jobs import LeaderJobs
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.operations.wait import SettledWaiters
 from oncekeeper.node.pools.events import (
@@ -70,12 +59,10 @@ from oncekeeper.node.session.member_news import MemberNews
 from oncekeeper.node.session.reach import ReachKeeper
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.session.testimony import Testifier
+from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
-    Advance,
-    Answer,
-    Command,
     Deleted,
     Effects,
     Freed,
@@ -97,13 +84,9 @@ from oncekeeper.worker.messages import HandlerInfo, Report
 
 _log = logging.getLogger("oncekeeper.node")
 
-ADVANCE_MS = 500
 LOOK_MS = 1_000  # how often to look at the log in any case, because a wake-up may have been lost
 BARRIER_MS = 2_000
-SETTLE_S_MAX = 5.0
-FAILED_STOP_S = 1.0
 LEADERLESS_MS = 3_000
-STOP_LOOK_S = 0.1
 NEEDS_A_PERSON = (NewerLedger, LedgersDiffer, LedgerBehind)
 
 
@@ -232,32 +215,20 @@ class Node:
         self._testifying = Testifier(
             config.node_id, self.incarnation, parts.evidence, self.ledger, self.proposer
         )
-        self._requeuer = TaskRequeuer(
+        self.jobs = LeaderJobs(
+            parts,
             self.ledger,
-            self._disk,
-            is_leader=self._leads,
+            self.replica,
+            proposer=self.proposer,
+            requests=self.requests,
+            disk=self._disk,
+            guard=self.guard,
+            crash=self.crash,
+            notes=self.notes,
+            has_log=lambda: self.fitness.lacks != "log",
             barrier=self._barrier,
-            wake=parts.wake.wake,
+            spawn=self._spawn,
         )
-        self._delay_cleaner = DelayCleaner(
-            self.ledger, self._disk, lambda: self.replica.is_leader, self._barrier
-        )
-        self._cleaner = LogCleaner(
-            self.log,
-            config.log_keep_ms,
-            self.clock,
-            lambda: self.replica.is_leader,
-            lambda: self.fitness.lacks != "log",
-            self.notes,
-        )
-        self._renewer = MemoryRenewer(
-            self.ledger, self.log, self.requests.propose, self._leads, self.clock.wall_ms
-        )
-        self._versions = VersionRaiser(
-            self.ledger, parts.roster, self.proposer, lambda: self.replica.is_leader
-        )
-        self._silent = SilentNodes(self.ledger, self.proposer, self.clock, lambda: self.replica.is_leader)
-        self._members = MemberKeeper(self.ledger, self.replica, config.node_id)
         self._news = MemberNews(
             parts.ask_peer,
             parts.roster.http,
@@ -265,10 +236,21 @@ class Node:
             self._heard_of_members,
         )
         parts.roster.on_removed = self._removed
-        self.schedules = self._schedule_firer()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._stop = asyncio.Event()
-        self._exit_code = 0
+        self._shutdown = Shutdown(
+            parts,
+            self.ledger,
+            self.replica,
+            self.coordinator,
+            self._feed,
+            self.pools,
+            self.session,
+            self.guard,
+            self._committer,
+            self.jobs.members,
+            self._tasks,
+        )
         self._is_removed = False
         self._saves = False
 
@@ -310,8 +292,8 @@ class Node:
         self._spawn(self._news.run())
         await self._stop.wait()
         _log.info("stopping")
-        await self._wind_down(http)
-        return self._exit_code or (EXIT_BAD_CONFIG if self._is_removed else 0)
+        await self._shutdown.wind_down(http)
+        return self._shutdown.exit_code or (EXIT_BAD_CONFIG if self._is_removed else 0)
 
     def _check_handlers(self, handlers: Mapping[str, HandlerInfo]) -> str:
         """Returns why this node cannot run an application with these handlers; "" if it can."""
@@ -347,25 +329,18 @@ class Node:
         # The number of this process may be one that the ledger knows already: incarnations count seconds, and a new
         # disk or a copy knows no earlier ones. Joining under it would continue the session of that earlier one.
         self.incarnation = self._next_incarnation(seen + 1)
-        await self._versions.raise_new_ledger()
+        await self.jobs.versions.raise_new_ledger()
         await self._be_admitted()
         if self.config.app and not (self.deployer is not None and self.deployer.is_behind):
-            self.schedules.declare(self.pools.handlers)
-        self._spawn(self._keep_time())
-        self._spawn(self._silent.run())
+            self.jobs.schedules.declare(self.pools.handlers)
+        self.jobs.start()
         self._spawn(self._committer.run())
         self._spawn(self._reach.run())
         self._spawn(self._look_around())
-        self._spawn(self._requeuer.run())
-        self._spawn(self._delay_cleaner.run())
-        self._spawn(self._renewer.run())
-        self._spawn(self._cleaner.run())
         if self.config.app:
             self._spawn(self.fitness.run())
         if self.deployer is not None:
             self._spawn(self.deployer.follow())
-        self._spawn(self._versions.run())
-        self._spawn(self._members.run())
         self._spawn(self.session.run(self.incarnation))
 
     async def _be_admitted(self) -> None:
@@ -376,7 +351,7 @@ class Node:
                 await self._recover()
             await self.guard.until_admitted()
         if self.replica.is_leader:
-            self._begin_to_lead()
+            self.jobs.begin_to_lead()
 
     async def until_ids_are_safe(self, timeout_ms: int) -> None:
         """Waits until the ledger may give out ids. Raises Unavailable."""
@@ -438,80 +413,6 @@ class Node:
             self._check_queues()
         self._feed(m.HandlersKnown(self.pools.handlers, self.parts.slots))
 
-    async def _wind_down(self, http: HttpPart) -> None:
-        began_ms = self.clock.monotonic_ms()
-        self._feed(m.Drain())
-        if self._exit_code == 0:  # else there is no time to lose
-            if self.log.group is None:
-                await self.session.hand_on()
-            self._members.give_way()
-        if self.config.app:
-            await self._stop_pools()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SETTLE_S_MAX):
-                # After a failure the coordinator gets no events any more, so open claims stay open.
-                while not self.coordinator.idle and self._exit_code == 0:
-                    await asyncio.sleep(0.01)
-                if self._exit_code == 0:
-                    await self._committer.commit()
-        if not self.coordinator.idle:
-            _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
-        with contextlib.suppress(TimeoutError):
-            # A node that failed does not wait long for an answer. Without one its session lapses, or the node
-            # closes it when it joins again.
-            async with asyncio.timeout(FAILED_STOP_S if self._exit_code else None):
-                await self.session.leave()
-        if self.log.group is not None:
-            self.log.group.want(False)  # now, so that others take over while we close
-        if self._exit_code == 0:
-            await self.guard.close(FAILED_STOP_S)
-            await self._vote_for_others(began_ms + self.config.drain_ms_max + SETTLE_S_MAX * 1000)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await http.stop()
-        await self.parts.close_peers()
-        await self.replica.stop()
-        self.records.close()
-        if self.parts.shipping is not None:
-            await self.parts.shipping.finish()
-        self.log.close()
-        self.parts.wake.close()
-
-    async def _vote_for_others(self, until_ms: float) -> None:
-        """Waits while other nodes run tasks and would have no majority without this one.
-
-        If all nodes are stopped at once, those without tasks are done first. If they ended, the others could not
-        keep their sessions, and would have to kill their tasks. The ledger closes sessions one after the other, so
-        two nodes cannot both believe that the other one stays."""
-        this, voters = self.config.node_id, self.replica.members[1].voters
-        # Nodes that are not stopped with this one go on to claim tasks. Wait only for those of the first moments.
-        latecomers_ms, last_fence = self.clock.monotonic_ms() + SETTLE_S_MAX * 1000, self.ledger.applied_index
-        while this in voters and not self._exit_code and self.clock.monotonic_ms() < until_ms:
-            if self.clock.monotonic_ms() < latecomers_ms:
-                last_fence = self.ledger.applied_index
-            others = {number: each.node for number, each in self.ledger.sessions.items() if each.node != this}
-            have_majority = 2 * len(set(voters).intersection(others.values())) > len(voters)
-            fences = (fence for each in others for _, fence, _ in self.ledger.open_claims(each))
-            if have_majority or all(fence > last_fence for fence in fences):
-                return
-            await asyncio.sleep(STOP_LOOK_S)
-
-    async def _stop_pools(self) -> None:
-        """Stops the workers. When it returns, they have reported on all their tasks.
-
-        Only a node that failed does not wait for workers that cannot be killed because they hang in the kernel.
-        They hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
-        """
-        stopping = asyncio.ensure_future(self.pools.stop(self.config.drain_ms_max / 1000))
-        failed_s = 0.0
-        while not stopping.done() and failed_s < FAILED_STOP_S:
-            await asyncio.wait((stopping,), timeout=STOP_LOOK_S)
-            failed_s += STOP_LOOK_S if self._exit_code else 0.0
-        if not stopping.done():
-            stopping.cancel()
-        await asyncio.gather(stopping, return_exceptions=self._exit_code != 0)
-
     def _fatal(self, error: BaseException) -> None:
         """Stops the node at once, because one of its parts can no longer be trusted.
 
@@ -520,11 +421,11 @@ class Node:
         cause = error.__cause__ if isinstance(error.__cause__, NEEDS_A_PERSON) else error
         if isinstance(cause, NEEDS_A_PERSON):
             _log.critical("the node stops and stays down: %s", cause)
-            self._exit_code = EXIT_BAD_CONFIG
+            self._shutdown.exit_code = EXIT_BAD_CONFIG
         else:
             is_ours = not isinstance(error, WorkerStartError)  # that one names the place in the application
             _log.critical("the node stops: %s", error, exc_info=error if is_ours else None)
-            self._exit_code = self._exit_code or 1
+            self._shutdown.exit_code = self._shutdown.exit_code or 1
         self._performer.end()
         self.pools.kill_all()
         self._stop.set()
@@ -591,24 +492,6 @@ class Node:
         self._feed(m.SessionLost())
         self._assignment.assign()
 
-    async def _keep_time(self) -> None:
-        """While this node leads, moves the ledger's clock on by the time that has passed here.
-
-        Time without a leader is not counted. That only makes leases longer, which is safe.
-        """
-        last: float | None = None
-        while True:
-            await asyncio.sleep(self.ledger.limits.step_ms(ADVANCE_MS) / 1000)
-            if not self.replica.is_leader:
-                last = None
-                continue
-            now = self.clock.monotonic_ms()
-            if last is not None:
-                advance = Advance(self.config.node_id, int(now - last))
-                with contextlib.suppress(Unavailable, OutcomeUnknown):
-                    await self.proposer.propose((advance,), timeout_ms=ADVANCE_MS)
-            last = now
-
     # --- the coordinator ------------------------------------------------------------------------------------
 
     def _feed(self, *events: m.Event) -> None:
@@ -633,7 +516,7 @@ class Node:
             self._feed(m.HandlersKnown(self.pools.handlers, {event.lane: event.slots}))
         if isinstance(event, HandlersChanged):
             self._feed(m.HandlersKnown(self.pools.handlers, {}))
-            self.schedules.declare(self.pools.handlers)
+            self.jobs.schedules.declare(self.pools.handlers)
             for name in self.pools.handlers:
                 self.notes.pop(waits_note(name), None)
 
@@ -647,7 +530,7 @@ class Node:
         if result.repeated:
             return
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
-            self._silent.heard()
+            self.jobs.silent.heard()
             asyncio.get_running_loop().call_soon(self._assignment.look)
         if result.events:
             events = recorded(result, self.clock.wall_ms())
@@ -689,57 +572,16 @@ class Node:
                 asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(ids))
             case Freed(ids) | Resolved(ids):
                 self._performer.soon()
-                if self._leads():
-                    self._spawn(self._requeuer.those(ids))
+                self.jobs.requeue(ids)
             case ScheduleChanged():
-                self.schedules.wake()
+                self.jobs.schedules.wake()
             case _:
                 pass
 
     def _replica_status(self, status: ReplicaStatus) -> None:
         self.counts.led_by(status.leader)
         if status.role == "leader" and self.guard.is_admitted:
-            self._begin_to_lead()
-
-    def _begin_to_lead(self) -> None:
-        self._spawn(self._requeuer.all())
-        self.schedules.wake()
-
-    def _leads(self) -> bool:
-        """Whether this node does the leader's jobs. Until it is admitted, parked tasks and schedules must wait:
-        the ledger may not know what became of them."""
-        return self.replica.is_leader and self.guard.is_admitted
-
-    def _schedule_firer(self) -> ScheduleFirer:
-        async def propose(commands: tuple[Command, ...]) -> tuple[Answer, ...]:
-            return (await self.proposer.propose(commands)).answers
-
-        async def append(batches: Sequence[TaskBatch]) -> None:
-            # In the ledger the bodies may be encrypted, each for itself. The log encrypts them in its own way.
-            try:
-                opened = [
-                    replace(each, bodies=tuple(map(self.parts.ring.open, each.bodies))) for each in batches
-                ]
-            except InvalidTask as error:
-                raise LogUnusable(f"a schedule's task cannot be decrypted: {error}; put it again") from error
-            if not self.guard.is_sure:
-                raise LogUnusable("the task log has not confirmed that it belongs to this ledger")
-            appended = await self.parts.log.run(lambda log: log.append(opened))
-            self.parts.wake.wake({place.partition for place in appended})
-
-        return ScheduleFirer(
-            self.ledger,
-            node=self.config.node_id,
-            late_ms=self.config.schedule_late_ms,
-            wall_ms=self.clock.wall_ms,
-            is_leader=self._leads,
-            barrier=self._barrier,
-            propose=propose,
-            append=append,
-            spawn=self._spawn,
-            notes=self.notes,
-            reached=self.crash.reached,
-        )
+            self.jobs.begin_to_lead()
 
     # --- the log --------------------------------------------------------------------------------------------
 

@@ -269,6 +269,9 @@ class GuardPart(Protocol):
     """Knows whether the task log still belongs to this node's ledger (node/session/generation.py)."""
 
     @property
+    def is_admitted(self) -> bool: ...
+
+    @property
     def is_sure(self) -> bool: ...
 
     def has_read(self, submitted_ms: int) -> None: ...

@@ -223,7 +223,7 @@ class SimulatedCluster:
         if not rows:
             return
         for process in self.processes.values():
-            if process.alive and (node := process.node) is not None and node._leads():
+            if process.alive and (node := process.node) is not None and node.jobs.leads():
                 self._searched_for |= rows
                 self.judge.reached.add("the leader searches for a row")
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
@@ -330,7 +330,7 @@ class SimulatedCluster:
 
 
 def _search(node: Node) -> None:
-    node._spawn(node._delay_cleaner.sweep())
+    node._spawn(node.jobs.delay_cleaner.sweep())
 
 
 def _crc(text: str) -> int:

@@ -20,7 +20,7 @@ LINES: Sequence[Sequence[str]] = (
     ("node/system.py",),
     ("chaos/pytest_plugin.py", "node/local_api.py"),
     ("chaos/testing", "node/http", "node/node.py"),
-    ("node/recovery",),
+    ("node/recovery", "node/shutdown.py"),
     ("chaos/harness", "node/code", "node/leader", "node/session"),
     ("chaos/workload", "node/effects", "node/operations", "node/peers.py"),
     (

@@ -138,7 +138,7 @@ class Process:
     async def _run(self) -> None:
         try:
             node = self.node = Node(build_parts(self))
-            watch_schedules(self, node.schedules)
+            watch_schedules(self, node.jobs.schedules)
             code = await node.run(NoHttp())
         except Exception as error:  # noqa: BLE001  # the process ends with a traceback, and is started again
             code = 1

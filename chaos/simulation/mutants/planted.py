@@ -37,6 +37,7 @@ from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
+from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
@@ -435,10 +436,10 @@ PLANTS = (
         "failed-node-lingers",
         "a node that failed waits for answers that cannot come",
         edit(
-            Node,
-            "_wind_down",
-            "while not self.coordinator.idle and self._exit_code == 0:",
-            "while not self.coordinator.idle:",
+            Shutdown,
+            "_leave",
+            "while not self._coordinator.idle and self.exit_code == 0:",
+            "while not self._coordinator.idle:",
         ),
         {"fault": "disk error"},
     ),

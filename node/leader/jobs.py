@@ -1,0 +1,155 @@
+"""Builds and runs the leader's jobs. They run on every node, and each does nothing while its node does not lead."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import InvalidTask, LogUnusable
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.chaos_hooks import CrashPoint
+from oncekeeper.node.effects.proposer import Proposer
+from oncekeeper.node.effects.retrying_log import RetryingLog
+from oncekeeper.node.leader.delay_cleaner import DelayCleaner
+from oncekeeper.node.leader.log_cleaner import LogCleaner
+from oncekeeper.node.leader.member_keeper import MemberKeeper
+from oncekeeper.node.leader.memory_renewer import MemoryRenewer
+from oncekeeper.node.leader.schedule_firer import ScheduleFirer
+from oncekeeper.node.leader.silent_nodes import SilentNodes
+from oncekeeper.node.leader.task_requeuer import TaskRequeuer
+from oncekeeper.node.leader.version_raiser import VersionRaiser
+from oncekeeper.node.ports import GuardPart, Parts
+from oncekeeper.raft.ledger.commands import (
+    Advance,
+    Answer,
+    Command,
+)
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.replica import Replica
+
+ADVANCE_MS = 500
+
+
+class LeaderJobs:
+    """``requests`` is the proposer for people's requests. ``barrier`` waits until our replica of the ledger has
+    caught up, and returns whether it has. ``spawn`` runs a coroutine until the node stops."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        ledger: Ledger,
+        replica: Replica,
+        *,
+        proposer: Proposer,
+        requests: Proposer,
+        disk: RetryingLog,
+        guard: GuardPart,
+        crash: CrashPoint,
+        notes: dict[str, str],
+        has_log: Callable[[], bool],
+        barrier: Callable[[], Awaitable[bool]],
+        spawn: Callable[[Coroutine[Any, Any, Any]], None],
+    ) -> None:
+        config, log, clock = parts.config, parts.log, parts.clock
+        self._parts = parts
+        self._config = config
+        self._clock = clock
+        self._ledger = ledger
+        self._replica = replica
+        self._proposer = proposer
+        self._guard = guard
+        self._spawn = spawn
+
+        def is_leader() -> bool:
+            return replica.is_leader
+
+        self._requeuer = TaskRequeuer(
+            ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
+        )
+        self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
+        self._log_cleaner = LogCleaner(log, config.log_keep_ms, clock, is_leader, has_log, notes)
+        self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
+        self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
+        self.silent = SilentNodes(ledger, proposer, clock, is_leader)
+        self.members = MemberKeeper(ledger, replica, config.node_id)
+        self.schedules = ScheduleFirer(
+            ledger,
+            node=config.node_id,
+            late_ms=config.schedule_late_ms,
+            wall_ms=clock.wall_ms,
+            is_leader=self.leads,
+            barrier=barrier,
+            propose=self._propose,
+            append=self._append_fired,
+            spawn=spawn,
+            notes=notes,
+            reached=crash.reached,
+        )
+
+    def start(self) -> None:
+        """Starts the jobs that run at intervals. Call it when the node is admitted."""
+        self._spawn(self._keep_time())
+        for job in (
+            self.silent,
+            self._requeuer,
+            self.delay_cleaner,
+            self._renewer,
+            self._log_cleaner,
+            self.versions,
+            self.members,
+        ):
+            self._spawn(job.run())
+
+    def leads(self) -> bool:
+        """Whether this node does the leader's jobs. Until it is admitted, parked tasks and schedules must wait:
+        the ledger may not know what became of them."""
+        return self._replica.is_leader and self._guard.is_admitted
+
+    def begin_to_lead(self) -> None:
+        self._spawn(self._requeuer.all())
+        self.schedules.wake()
+
+    def requeue(self, ids: Ids) -> None:
+        """If this node leads, appends those of these tasks to the log again that are parked, and free to run."""
+        if self.leads():
+            self._spawn(self._requeuer.those(ids))
+
+    async def _keep_time(self) -> None:
+        """While this node leads, moves the ledger's clock on by the time that has passed here.
+
+        Time without a leader is not counted. That only makes leases longer, which is safe.
+        """
+        last: float | None = None
+        while True:
+            await asyncio.sleep(self._ledger.limits.step_ms(ADVANCE_MS) / 1000)
+            if not self._replica.is_leader:
+                last = None
+                continue
+            now = self._clock.monotonic_ms()
+            if last is not None:
+                advance = Advance(self._config.node_id, int(now - last))
+                with contextlib.suppress(Unavailable, OutcomeUnknown):
+                    await self._proposer.propose((advance,), timeout_ms=ADVANCE_MS)
+            last = now
+
+    async def _propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
+        return (await self._proposer.propose(commands)).answers
+
+    async def _append_fired(self, batches: Sequence[TaskBatch]) -> None:
+        # In the ledger the bodies may be encrypted, each for itself. The log encrypts them in its own way.
+        try:
+            opened = [
+                replace(each, bodies=tuple(map(self._parts.ring.open, each.bodies))) for each in batches
+            ]
+        except InvalidTask as error:
+            raise LogUnusable(f"a schedule's task cannot be decrypted: {error}; put it again") from error
+        if not self._guard.is_sure:
+            raise LogUnusable("the task log has not confirmed that it belongs to this ledger")
+        appended = await self._parts.log.run(lambda log: log.append(opened))
+        self._parts.wake.wake({place.partition for place in appended})

@@ -1,0 +1,137 @@
+"""Stops a node in order.
+
+The node gives its partitions away and claims nothing more. Its running tasks end and are settled, and then it
+closes its session. It votes on while other nodes need it for a majority. A node that has failed leaves out all that
+can wait: its open claims become suspects, and evidence decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+from typing import Any
+
+from attrs import define
+
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.effects.position_committer import PositionCommitter
+from oncekeeper.node.leader.member_keeper import MemberKeeper
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.ports import HttpPart, Parts
+from oncekeeper.node.session.generation import GenerationGuard
+from oncekeeper.node.session.session import SessionKeeper
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.replica import Replica
+
+_log = logging.getLogger("oncekeeper.node")
+
+SETTLE_S_MAX = 5.0
+FAILED_STOP_S = 1.0
+STOP_LOOK_S = 0.1
+
+
+@define(eq=False, slots=False)
+class Shutdown:
+    """``tasks``: the asyncio tasks that the node has at each moment."""
+
+    _parts: Parts
+    _ledger: Ledger
+    _replica: Replica
+    _coordinator: Coordinator
+    _feed: Callable[[m.Event], None]
+    _pools: WorkerPools
+    _session: SessionKeeper
+    _guard: GenerationGuard
+    _committer: PositionCommitter
+    _members: MemberKeeper
+    _tasks: Collection[asyncio.Task[Any]]
+
+    exit_code = 0
+    """Not 0: a part of the node has failed. That may also happen while it winds down."""
+
+    async def wind_down(self, http: HttpPart) -> None:
+        await self._leave()
+        await self._close(http)
+
+    async def _leave(self) -> None:
+        """Lets the running tasks end, settles them, and closes the session."""
+        began_ms = self._parts.clock.monotonic_ms()
+        self._feed(m.Drain())
+        if self.exit_code == 0:  # else there is no time to lose
+            if self._parts.log.group is None:
+                await self._session.hand_on()
+            self._members.give_way()
+        if self._parts.config.app:
+            await self._stop_pools()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_S_MAX):
+                # After a failure the coordinator gets no events any more, so open claims stay open.
+                while not self._coordinator.idle and self.exit_code == 0:
+                    await asyncio.sleep(0.01)
+                if self.exit_code == 0:
+                    await self._committer.commit()
+        if not self._coordinator.idle:
+            _log.warning("the ledger could not be told of all that ran: the rest is left to its evidence")
+        with contextlib.suppress(TimeoutError):
+            # A node that failed does not wait long for an answer. Without one its session lapses, or the node
+            # closes it when it joins again.
+            async with asyncio.timeout(FAILED_STOP_S if self.exit_code else None):
+                await self._session.leave()
+        if self._parts.log.group is not None:
+            self._parts.log.group.want(False)  # now, so that others take over while we close
+        if self.exit_code == 0:
+            await self._guard.close(FAILED_STOP_S)
+            await self._vote_for_others(began_ms + self._parts.config.drain_ms_max + SETTLE_S_MAX * 1000)
+
+    async def _close(self, http: HttpPart) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await http.stop()
+        await self._parts.close_peers()
+        await self._replica.stop()
+        self._parts.records.close()
+        if self._parts.shipping is not None:
+            await self._parts.shipping.finish()
+        self._parts.log.close()
+        self._parts.wake.close()
+
+    async def _vote_for_others(self, until_ms: float) -> None:
+        """Waits while other nodes run tasks and would have no majority without this one.
+
+        If all nodes are stopped at once, those without tasks are done first. If they ended, the others could not
+        keep their sessions, and would have to kill their tasks. The ledger closes sessions one after the other, so
+        two nodes cannot both believe that the other one stays."""
+        this, voters = self._parts.config.node_id, self._replica.members[1].voters
+        # Nodes that are not stopped with this one go on to claim tasks. Wait only for those of the first moments.
+        latecomers_ms = self._parts.clock.monotonic_ms() + SETTLE_S_MAX * 1000
+        last_fence = self._ledger.applied_index
+        while this in voters and not self.exit_code and self._parts.clock.monotonic_ms() < until_ms:
+            if self._parts.clock.monotonic_ms() < latecomers_ms:
+                last_fence = self._ledger.applied_index
+            others = {
+                number: each.node for number, each in self._ledger.sessions.items() if each.node != this
+            }
+            have_majority = 2 * len(set(voters).intersection(others.values())) > len(voters)
+            fences = (fence for each in others for _, fence, _ in self._ledger.open_claims(each))
+            if have_majority or all(fence > last_fence for fence in fences):
+                return
+            await asyncio.sleep(STOP_LOOK_S)
+
+    async def _stop_pools(self) -> None:
+        """Stops the workers. When it returns, they have reported on all their tasks.
+
+        Only a node that failed does not wait for workers that cannot be killed because they hang in the kernel.
+        They hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
+        """
+        stopping = asyncio.ensure_future(self._pools.stop(self._parts.config.drain_ms_max / 1000))
+        failed_s = 0.0
+        while not stopping.done() and failed_s < FAILED_STOP_S:
+            await asyncio.wait((stopping,), timeout=STOP_LOOK_S)
+            failed_s += STOP_LOOK_S if self.exit_code else 0.0
+        if not stopping.done():
+            stopping.cancel()
+        await asyncio.gather(stopping, return_exceptions=self.exit_code != 0)
