@@ -2,11 +2,17 @@
 
 It uses ``http.client`` and not a client library, because a program that submits tasks should start quickly.
 Connections are kept for the next requests.
+
+``http.client`` reads headers with the parser for e-mail, which takes longer than all the rest of a submit. So this
+module writes requests itself, and reads the plain answers that nodes give. ``http.client`` makes the connections,
+and reads all other answers, such as those of some proxies.
 """
 
 from __future__ import annotations
 
 import http.client
+import re
+import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,6 +26,11 @@ from oncekeeper.host.systems import is_readable
 IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
 """If a node takes longer to accept a connection, the others are asked first. Its machine may be gone."""
+
+_PATH = re.compile(r"[!-~]+")
+_HEAD = re.compile(rb"HTTP/1\.1 ([2-5]\d\d) .*?\r\n\r\n", re.DOTALL)
+_LENGTH = re.compile(rb"\r\ncontent-length: (\d{1,7})\r\n")
+_NOT_PLAIN = re.compile(rb"\n(?:transfer-encoding:|connection:(?! keep-alive\r))")
 
 
 class NoReply(Exception):
@@ -54,7 +65,7 @@ class ApiClient:
         self.addresses = list(addresses)
         self.float_hook: Callable[[str], Any] | None = None  # reads the numbers in answers, as in msgspec
         self._first = 0  # the one that answered last
-        self._headers = {"Authorization": f"Bearer {token}"}
+        self._token = token
         self._tls = tls
         self._name = name
         self._idle: dict[str, list[http.client.HTTPConnection]] = {}
@@ -135,19 +146,37 @@ class ApiClient:
     ) -> Reply:
         """Sends one request to one node, once. Raises NoReply."""
         idle = self._idle.setdefault(node, [])
-        headers = self._headers if body is None else {**self._headers, "Content-Type": kind}
+        request = self._request(node, method, path, body, kind)
         connection = _open_one(idle) or self._connect(node, connect_s)
         try:
-            connection.sock.settimeout(timeout_s)
-            connection.request(method, path, body, headers)
-            response = connection.getresponse()
-            reply = Reply(response.status, response.read())
+            if connection.sock.gettimeout() != timeout_s:
+                connection.sock.settimeout(timeout_s)
+            connection.sock.sendall(request)
+            reply, stays_open = _read_reply(connection.sock, method)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise NoReply(error, was_sent=True) from error
-        if connection.sock is not None and len(idle) < IDLE_MAX:
+        if stays_open and len(idle) < IDLE_MAX:
             idle.append(connection)
+        else:
+            connection.close()
         return reply
+
+    def _request(self, node: str, method: str, path: str, body: bytes | None, kind: str) -> bytes:
+        """Returns head and body in one piece, so that the node wakes only once. Raises NoReply if the path or the
+        token would break the head."""
+        if not _PATH.fullmatch(path):
+            raise NoReply(ValueError(f"a path must be ASCII without spaces, not {path!r}"), was_sent=False)
+        if not (self._token.isascii() and self._token.isprintable()):
+            raise NoReply(ValueError("the token must be one line of printable ASCII"), was_sent=False)
+        host = node if node.isascii() else node.encode("idna").decode()
+        head = f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {self._token}\r\n"
+        head += "Accept-Encoding: identity\r\n"
+        if body is not None:
+            head += f"Content-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
+        elif method in ("POST", "PUT"):
+            head += "Content-Length: 0\r\n"
+        return b"%b\r\n%b" % (head.encode(), body or b"")
 
     def _connect(self, node: str, timeout_s: float) -> http.client.HTTPConnection:
         if self._tls is None:
@@ -175,6 +204,22 @@ class ApiClient:
         while self._idle:
             for connection in self._idle.popitem()[1]:
                 connection.close()
+
+
+def _read_reply(sock: socket.socket, method: str) -> tuple[Reply, bool]:
+    """Returns the answer, and whether the connection can be used again."""
+    with http.client.HTTPResponse(sock, method=method) as response:
+        head = _HEAD.match(response.fp.peek())
+        headers = head[0].lower() if head else b""
+        length = _LENGTH.search(headers)
+        if head is None or length is None or method == "HEAD" or _NOT_PLAIN.search(headers):
+            response.begin()
+            return Reply(response.status, response.read()), not response.will_close
+        size = int(length[1])
+        content = response.fp.read(head.end() + size)[head.end() :]
+        if len(content) < size:
+            raise http.client.IncompleteRead(content, size - len(content))
+        return Reply(int(head[1]), content), True
 
 
 def _open_one(idle: list[http.client.HTTPConnection]) -> http.client.HTTPConnection | None:

@@ -1,11 +1,15 @@
-"""A request goes to each node once, whatever other threads learn about the nodes meanwhile."""
+"""A request goes to each node once, whatever other threads learn meanwhile, and every kind of answer is read."""
 
 from __future__ import annotations
 
+import socket
+import threading
+from contextlib import closing
+
 import pytest
 
-from oncekeeper.connection.api_client import ApiClient
-from oncekeeper.errors import Refused
+from oncekeeper.connection.api_client import ApiClient, NoReply
+from oncekeeper.errors import ClusterUnreachable, Refused
 from tests.support.cli_server import serving
 
 
@@ -43,3 +47,55 @@ def test_a_refusal_says_if_an_earlier_try_may_have_caused_it(first_status, is_un
         client.close()
     assert refused.value.answer.get("unknown", False) is is_unknown
     assert ("may have been carried out" in str(refused.value)) is is_unknown
+
+
+def answered_with(*pieces):
+    """Returns what the client makes of an answer that comes in these pieces, and if it keeps the connection."""
+
+    def serve():
+        with server.accept()[0] as end:
+            end.recv(65536)
+            for piece in pieces:
+                end.sendall(piece)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, daemon=True).start()
+        node = f"127.0.0.1:{server.getsockname()[1]}"
+        with closing(ApiClient([node], "token")) as client:
+            reply = client.ask_one(node, "POST", "/v1/tasks", b"{}", timeout_s=60, connect_s=60)
+            return reply, bool(client._idle[node])
+
+
+OK = b"HTTP/1.1 200 OK\r\n"
+LONG = b"x" * 100_000
+
+
+@pytest.mark.parametrize(
+    ("pieces", "content", "is_kept"),
+    [
+        ([OK + b"Content-Length: 2\r\n\r\n{}"], b"{}", True),
+        ([OK, b"content-length: 2\r\nConnection: keep-alive\r\n\r", b"\n{", b"}"], b"{}", True),
+        ([OK + b"Content-Length: 100000\r\n\r\n", LONG], LONG, True),
+        ([OK + b"Content-Length: 2\r\nConnection: close\r\n\r\n{}"], b"{}", False),
+        ([OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\n\r\n"], b"{}", True),
+        ([b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"Content-Length: 2\r\n\r\n{}"], b"{}", True),
+        ([b"HTTP/1.0 200 OK\r\n\r\n{}"], b"{}", False),
+    ],
+    ids=["plain", "in pieces", "long", "closed", "chunked", "continued", "without length"],
+)
+def test_answers_of_nodes_and_of_proxies_are_read(pieces, content, is_kept):
+    assert answered_with(*pieces) == ((200, content), is_kept)
+
+
+@pytest.mark.parametrize("answer", [b"", OK + b"Content-Length: 2\r\n\r\n{", b"SSH-2.0\r\n"])
+def test_after_a_broken_answer_the_request_may_have_been_carried_out(answer):
+    with pytest.raises(NoReply) as raised:
+        answered_with(answer)
+    assert raised.value.was_sent
+
+
+@pytest.mark.parametrize(("token", "path"), [("token", "/a b"), ("token", "/a\r\nb: c"), ("a\r\nb: c", "/")])
+def test_a_path_or_token_that_would_break_the_request_is_not_sent(token, path):
+    with serving({}) as node, pytest.raises(ClusterUnreachable, match="ASCII") as raised:
+        ApiClient([f"127.0.0.1:{node.port}"], token).ask("GET", path, timeout_s=60, connect_s=60)
+    assert (raised.value.maybe, node.asked) == (False, [])
