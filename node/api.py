@@ -20,7 +20,7 @@ import msgspec
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyRing
-from oncekeeper.log.port import Appended, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.history.model import TaskOutput
@@ -308,9 +308,9 @@ class NodeApi(LedgerAndLog, Protocol):
         """Returns what running and recent attempts of a task have printed here, if it is not in ``records``."""
         ...
 
-    async def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
+    async def append(self, batches: Sequence[TaskBatch]) -> None:
         """Stores all tasks durably, or none, and wakes the owners of their partitions.
-        Raises the log's Unsent or UnknownAppend."""
+        Raises the log's KeyConflict, Unsent or UnknownAppend."""
         ...
 
     async def ask_peer(

@@ -13,8 +13,8 @@ import msgspec
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import Appended, KeyedLog, TaskLog
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.log.group_commit import Batches, Outcome, store_together
+from oncekeeper.log.port import TaskLog
 from oncekeeper.node.api import (
     Deploys,
     FlowStatus,
@@ -28,6 +28,7 @@ from oncekeeper.node.api import (
 from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
+from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
@@ -62,6 +63,8 @@ class LocalNodeApi:
         self.delays_changed = node.delays.changed
         self.wait_settled = node.settled.wait
         self.printed = node.outputs.of
+        shared = SharedSubmits(self._validate, self._store)
+        self.validate, self.append = shared.validate, shared.append
         self.watch = StallWatch(
             self,
             node.coordinator,
@@ -211,7 +214,7 @@ class LocalNodeApi:
             await self._node.until_ids_are_safe(timeout_ms)
         return (await self._node.requests.propose(commands, timeout_ms)).answers
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def _validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         try:
             return await self._node.pools.questions.validate(handler, bodies)
         except WorkerStartError as error:  # for example, the lease has ended and all workers were killed
@@ -220,14 +223,13 @@ class LocalNodeApi:
     async def check(self, work: Work) -> Part:
         return await self._node.pools.questions.ask(work)
 
-    async def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
-        # Only new submissions are appended here. If two clients submit the same key at the same moment,
-        # ``append_new`` stores only the first of the tasks.
-        appended = await self._node.log.run(
-            lambda log: log.append_new(batches)[0] if isinstance(log, KeyedLog) else log.append(batches)
-        )
-        self._node.parts.wake.wake({place.partition for place in appended})
-        return appended
+    async def _store(self, submits: list[Batches]) -> list[Outcome]:
+        # Only new submits are appended here. If two clients submit the same key at the same moment, only the first
+        # of the tasks is stored.
+        outcomes, grown = await self._node.log.run(lambda log: store_together(log, submits))
+        if grown:
+            self._node.parts.wake.wake(grown)
+        return outcomes
 
     async def ask_peer(
         self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = 1500

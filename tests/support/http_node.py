@@ -16,7 +16,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.log.port import Appended, TaskLog
+from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import (
     CodeCheck,
@@ -187,10 +187,10 @@ class FakeNode:
         self.checked.append(work)
         return self.check_says
 
-    async def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
+    async def append(self, batches: Sequence[TaskBatch]) -> None:
         if self.append_raises is not None:
             raise self.append_raises
-        return self.log.append(batches)
+        self.log.append(batches)
 
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)

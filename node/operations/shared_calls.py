@@ -1,0 +1,86 @@
+"""Lets requests that arrive together share one call, such as a commit or a question to a worker.
+
+Such a call costs about the same for one request as for fifty. So only one runs at a time, and the requests that
+arrive meanwhile share the next. A client mostly sends its next request when it has got an answer. So the next call
+also waits a moment for as many requests as were here at the end of the last one. A lone client never waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, TypeVar
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+SHARED_MAX = 256  # requests in one call
+COMPANY_S = 0.002  # how long a request waits for others
+OVERDUE_S = 0.1  # a call that takes longer holds up the next one no more
+
+
+class SharedCalls(Generic[Q, A]):
+    """``call`` gets the questions of several requests, and returns an answer or an error for each. If it raises,
+    all of them get that error."""
+
+    def __init__(self, call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]]) -> None:
+        self._call = call
+        self._waiting: list[tuple[Q, asyncio.Future[A]]] = []
+        self._expected = 1
+        self._calls: set[asyncio.Task[None]] = set()  # asyncio keeps no reference to them
+        self._running: asyncio.Task[None] | None = None  # the call that holds up the next one
+        self._timer: asyncio.Handle | None = None  # begins the next call
+
+    async def ask(self, question: Q) -> A:
+        """If the caller is cancelled, its question is asked nevertheless."""
+        answer: asyncio.Future[A] = asyncio.get_running_loop().create_future()
+        self._waiting.append((question, answer))
+        if len(self._waiting) == 1 or (len(self._waiting) == self._expected and self._running is None):
+            self._plan()
+        return await answer
+
+    def _plan(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        loop = asyncio.get_running_loop()
+        if self._running is not None:
+            self._timer = loop.call_later(OVERDUE_S, self._begin)
+        elif len(self._waiting) < self._expected:
+            self._timer = loop.call_later(COMPANY_S, self._begin)
+        else:
+            self._timer = loop.call_soon(self._begin)  # more may come in this turn of the event loop
+
+    def _begin(self) -> None:
+        sharing, self._waiting = self._waiting[:SHARED_MAX], self._waiting[SHARED_MAX:]
+        self._timer = None
+        self._running = asyncio.create_task(self._share(sharing))
+        self._calls.add(self._running)
+        if self._waiting:
+            self._plan()
+
+    async def _share(self, sharing: list[tuple[Q, asyncio.Future[A]]]) -> None:
+        try:
+            try:
+                outcomes = await self._call([question for question, _ in sharing])
+            except Exception as error:  # noqa: BLE001 - the callers raise it
+                outcomes = [error] * len(sharing)
+            for (_, answer), outcome in zip(sharing, outcomes, strict=True):
+                if answer.cancelled():
+                    continue
+                if isinstance(outcome, Exception):
+                    answer.set_exception(outcome)
+                else:
+                    answer.set_result(outcome)
+        finally:
+            for _, answer in sharing:
+                answer.cancel()  # only if it has no outcome: the node stops
+            self._end(len(sharing))
+
+    def _end(self, count: int) -> None:
+        ended = asyncio.current_task()
+        self._calls.discard(ended)
+        if ended is self._running:
+            self._running = None
+            self._expected = min(SHARED_MAX, count + len(self._waiting))
+            if self._waiting:
+                self._plan()
