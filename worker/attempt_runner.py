@@ -30,12 +30,15 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
+from oncekeeper.log.port import TaskResult
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_store import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, one_line
 from oncekeeper.worker.forks import forked
+from oncekeeper.worker.held_results import AwaitedResults, HeldResult, not_stored
 from oncekeeper.worker.messages import Ended
+from oncekeeper.worker.result_writer import ResultWriter
 from oncekeeper.worker.results import EXTEND_S
 
 T = TypeVar("T")
@@ -49,6 +52,7 @@ _log = logging.getLogger("oncekeeper.worker")
 _keepers = [ThreadPoolExecutor(32, "oncekeeper-keep")]
 """Store what async handlers return and submit. Not the threads of asyncio.to_thread: handlers may block all of
 those until a task that has returned is out of time."""
+_awaited = AwaitedResults(lambda: _keepers[0])
 
 
 def _begin_in_child() -> None:
@@ -70,9 +74,10 @@ hosts: list[TaskHost] = []
 
 
 class AttemptRunner:
-    """Runs the attempts and the checks of one handler. ``run`` and ``check``: as in Calls."""
+    """Runs the attempts and the checks of one handler. ``run``, ``check`` and ``writer``: as in Calls."""
 
-    def __init__(self, handler: Handler, run: Run, check: Check) -> None:
+    def __init__(self, handler: Handler, run: Run, check: Check, writer: ResultWriter | None = None) -> None:
+        self._writer = writer
         self._handler = handler
         self._run = run
         self._check = check
@@ -107,7 +112,7 @@ class AttemptRunner:
             attempt.phase = ended
             if attempt.owned is None and not keeps:
                 return value
-            return self._returned(task, attempt, value)
+            return self._to_hold(task, attempt, value) or self._returned(task, attempt, value)
 
         return run_attempt
 
@@ -133,7 +138,26 @@ class AttemptRunner:
         if forked or (not keeps and (attempt.owned is None or attempt.owned.is_idle)):
             attempt.owned = None
             return value
-        return await _in_keeper(task, self._returned, task, attempt, value)
+        if self._writer is None or (held := self._to_hold(task, attempt, value)) is None:
+            return await _in_keeper(task, self._returned, task, attempt, value)
+        await _awaited.store(self._writer, task, held)
+        if held.error is not None:
+            raise not_stored(held.error)
+        return Noted(value, held.note) if held.note else value
+
+    def _to_hold(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> HeldResult | None:
+        """Returns the result if it is all that is left to store, and may wait for those of other tasks.
+
+        Only that of a first attempt may: a task that crashes its worker must not put the same tasks in doubt again.
+        """
+        if self._writer is None or attempt.owned is not None or task.attempt > 1 or forked:
+            return None
+        if type(value) is Noted:
+            return None
+        try:
+            return HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)))
+        except Exception:  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
+            return None
 
     def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
         loop = asyncio.get_running_loop()
@@ -205,8 +229,7 @@ class AttemptRunner:
         try:
             refusal = self._handler.keep(task, value.value if isinstance(value, Noted) else value)
         except Exception as error:
-            # The task took effect, so it must not count as failed.
-            raise InDoubt(f"it ended, but its result could not be stored: {one_line(error)}") from error
+            raise not_stored(error) from error
         if refusal:
             value = _with_note(value, refusal)
         if owned is None:

@@ -14,15 +14,19 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
+from types import SimpleNamespace
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
+from oncekeeper.submits.owned_store import OUTAGE_S
 from oncekeeper.worker.causes import Cause
 from oncekeeper.worker.failures import MARKS, failure_of, one_line
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
+from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.work_journal import SOME_POSITION, State, WorkerJournal, extend_cell
 
@@ -177,6 +181,7 @@ class CpuRunner:
         self._ttr_ms = 0
         self._running: CurrentTask | None = None
         self._memory = PeakMemory()
+        self._stored: list[HeldResult] = []  # results that were held, and are not in the tally yet
 
     def extend(self, task: CurrentTask, until_ns: int) -> None:
         """Gives a task time until then, if it still runs. A thread that it has left behind may ask later."""
@@ -214,15 +219,22 @@ class CpuRunner:
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
         cells[1] = job.entry << 32 | SOME_POSITION
+        held = None if calls.writer is None else HeldResults(calls.writer, self._stored.extend)
+        marks = SimpleNamespace(states=states)
+        # The tally takes the tasks in their order. So this must come before it gets any other task.
+        catch_up = partial(self._catch_up, held, tally)
         now = clock(boot)
         flush_at = now + FLUSH_NS
         position = -1
         for position, (task_id, body) in enumerate(zip(work.ids, work.bodies, strict=True)):
             if now >= flush_at:
+                if catch_up():
+                    now = clock(boot)
                 tally.flush(position, now)
                 flush_at = now + FLUSH_NS
             if now >= lease[0] or now > latest:
                 why = TOO_LATE if now < lease[0] else "the node's lease ran out"
+                catch_up()
                 tally.add(position, count - position, Ended.NOT_STARTED, why)
                 break
             # In this order: see Slot.not_started.
@@ -232,7 +244,9 @@ class CpuRunner:
                 arguments = decode(body)
             except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
                 states[position] = failed
+                catch_up()
                 tally.add(position, 1, Ended.INVALID, one_line(error))
+                now = clock(boot)
                 continue
             self._running = task = CurrentTask(
                 task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
@@ -247,11 +261,22 @@ class CpuRunner:
                 failure = failure_of(error, calls.is_final, body)
                 states[position] = MARKS[failure.ended]
                 cells[0] = 0
+                catch_up()
                 tally.add(position, 1, *failure)
                 now = clock(boot)
                 continue
             if child:
                 end_child()
+            if held is not None:
+                if type(value) is HeldResult:
+                    cells[0] = 0  # its mark stays "started": see Slot.not_started
+                    began, now = now, clock(boot)
+                    if not held.hold(value, marks, position, began, now):
+                        catch_up()
+                        now = clock(boot)
+                    continue
+                states[position] = finished
+                catch_up()
             states[position] = finished
             now = clock(boot)
             text, note = (None, "") if value is None else encode_result(calls, value)
@@ -260,5 +285,25 @@ class CpuRunner:
             elif tally.result(position, text):
                 flush_at = now
         self._running = None
+        catch_up()
         cells[0] = 0
         tally.flush(count, clock(boot))
+
+    def _catch_up(self, held: HeldResults | None, tally: Tally) -> bool:
+        """Stores the results that are held, and gives their tasks to the tally. Returns False if there are none."""
+        if held is None or held.last is None:
+            return False
+        # The cell tells the node that this process must not be ended yet, and bounds the wait.
+        cells = self._journal.cells
+        cells[0] = now = time.clock_gettime_ns(BOOT_CLOCK)
+        extend_cell(cells, 0, self._ttr_ms, now + int(OUTAGE_S * 1e9))
+        held.store()
+        cells[0] = 0
+        for each in self._stored:
+            text = each.reported
+            if each.note or each.error is not None:
+                tally.add(each.position, 1, *each.failure(), results=None if text is None else (text,))
+            elif tally.result(each.position, text):
+                tally.flush(each.position + 1, time.clock_gettime_ns(BOOT_CLOCK))
+        self._stored.clear()
+        return True

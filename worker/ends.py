@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-import traceback
 from collections import deque
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
-from typing import NoReturn
 
 import msgspec
 
@@ -49,14 +47,6 @@ class End(msgspec.Struct, frozen=True, gc=False):
     trace: str = ""
     cause: Cause | None = None
     again_ms: int = 0
-
-
-def leave(error: BaseException) -> NoReturn:
-    """Ends this worker at once, because it cannot report how a task ended. The node reads its marks instead."""
-    try:
-        traceback.print_exception(error)
-    finally:
-        os._exit(1)
 
 
 def reports_of(

@@ -12,7 +12,7 @@ import errno
 import os
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from oncekeeper import handlers
 from oncekeeper.errors import (
@@ -67,6 +67,14 @@ def failure_of(error: BaseException, is_final: Callable[[BaseException], bool], 
     return Failure(
         ended_by(error, is_final), _with_remark(error, line), short_trace(error), cause, _again_ms(error)
     )
+
+
+def leave(error: BaseException) -> NoReturn:
+    """Ends this worker at once, because it cannot report how a task ended. The node reads its marks instead."""
+    try:
+        traceback.print_exception(error)
+    finally:
+        os._exit(1)
 
 
 def add_remark(error: BaseException, remark: str) -> None:

@@ -20,6 +20,7 @@ from oncekeeper.handlers import Handler, decisive
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
 from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.messages import HandlerInfo, Work
+from oncekeeper.worker.result_writer import ResultWriter
 from oncekeeper.worker.takes import digest_of
 
 
@@ -34,14 +35,19 @@ class Calls(msgspec.Struct, frozen=True):
     is_final: Callable[[BaseException], bool]  # as Handler.is_final
     check_waits: bool = True
     """Whether a check is asked about a task in doubt, for which this process must have ended."""
+    writer: ResultWriter | None = None
+    """If there is one, ``run`` of a handler that is not async may return a HeldResult (worker/held_results.py)."""
 
 
-def calls_of_app(app: App) -> dict[str, Calls]:
+def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
+    """Without ``writer``, each ``run`` stores its result by itself."""
     queues = tuple(app.queues.values())
-    return {name: calls_of(handler, queues, app.name) for name, handler in app.handlers.items()}
+    return {name: calls_of(handler, queues, app.name, writer) for name, handler in app.handlers.items()}
 
 
-def calls_of(handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "") -> Calls:
+def calls_of(
+    handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "", writer: ResultWriter | None = None
+) -> Calls:
     told = msgspec.convert(handler, HandlerInfo, from_attributes=True)
     info = msgspec.structs.replace(told, queues=queues, app=app, takes=digest_of(handler.function))
     decode: Callable[[bytes], Any] = handler.signature.decode
@@ -54,11 +60,13 @@ def calls_of(handler: Handler, queues: tuple[QueueLimit, ...] = (), app: str = "
         decode, run, check = handler.signature.text, code.run, partial(_check_text, handler)
     if handler.middleware:
         run = _around_async(handler, run) if handler.is_async else _around(handler, run)
-    attempts = AttemptRunner(handler, run, check)
+    # A task that exceeds its bound of memory must not put others in doubt.
+    writer = writer if handler.keep_result and not info.memory_bytes else None
+    attempts = AttemptRunner(handler, run, check, writer)
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
     # Nothing of an endpoint's task stays in this process when its request is cancelled.
     check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
-    return Calls(info, decode, run, check, handler.encode_result, handler.is_final, check_waits)
+    return Calls(info, decode, run, check, handler.encode_result, handler.is_final, check_waits, writer)
 
 
 def _check_text(

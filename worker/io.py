@@ -27,8 +27,8 @@ from msgspec.structs import replace
 
 from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
-from oncekeeper.worker.ends import Batch, End, leave, reports_of
-from oncekeeper.worker.failures import MARKS, failure_of, one_line
+from oncekeeper.worker.ends import Batch, End, reports_of
+from oncekeeper.worker.failures import MARKS, failure_of, leave, one_line
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields

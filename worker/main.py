@@ -36,8 +36,7 @@ from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
-from oncekeeper.worker.ends import leave
-from oncekeeper.worker.failures import one_line, short_trace
+from oncekeeper.worker.failures import leave, one_line, short_trace
 from oncekeeper.worker.forks import (
     Threads,
     end_child,
@@ -301,7 +300,9 @@ def main(text: str) -> None:
             for hook in app.start_hooks:
                 call_hook(hook, loop)
         refuse_green_threads(app, spec)
-        handlers = {name: with_own_app_context(calls) for name, calls in calls_of_app(app).items()}
+        results = KeptResults(Client, app.handlers)
+        plain = calls_of_app(app, results.writer)
+        handlers = {name: with_own_app_context(calls) for name, calls in plain.items()}
     except BaseException as error:  # noqa: BLE001 - tell the node any error of the application's modules, and exit
         sock.sendall(encode(WorkerHello(os.getpid(), (), why_not_loaded(error))))
         os._exit(NO_APPLICATION)
@@ -313,7 +314,7 @@ def main(text: str) -> None:
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()
     watch_forks(sock)
-    with as_a_worker(KeptResults(Client, app.handlers)):
+    with as_a_worker(results):
         try:
             if spec.kind == "io":
                 look_at_outbox = app.outbox.look if app.outbox else None

@@ -8,8 +8,6 @@ this write, the result is lost; then the task is in doubt, and its check may tel
 
 from __future__ import annotations
 
-import logging
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -32,33 +30,14 @@ from oncekeeper.errors import (
     TaskFailed,
 )
 from oncekeeper.handlers import Handler
-from oncekeeper.log.port import (
-    Fetched,
-    KeyedLog,
-    ResultLog,
-    TaskLog,
-    TaskResult,
-    TooLarge,
-    UnknownAppend,
-    Unsent,
-)
+from oncekeeper.log.port import Fetched, KeyedLog, ResultLog, TaskLog, TaskResult
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
 from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
-AGAIN_S = 0.2
-_DROPPED = "the result was dropped"  # the notes of workers say so, too
 EXTEND_S = 60.0  # after an outage, a handler has so much time left at least
-
-_log = logging.getLogger("oncekeeper.client")
-
-
-class _Waiting:
-    def __init__(self, result: TaskResult) -> None:
-        self.result = result
-        self.is_stored = False
-        self.note = ""
 
 
 class KeptResults:
@@ -67,8 +46,7 @@ class KeptResults:
     def __init__(self, client: Callable[[], Client], handlers: Mapping[str, Handler]) -> None:
         self._make_client = client
         self._handlers = handlers
-        self._waiting: list[_Waiting] = []
-        self._writing = threading.Lock()
+        self.writer = ResultWriter(lambda: self._client)
 
     @cached_property
     def _client(self) -> Client:
@@ -94,43 +72,11 @@ class KeptResults:
         """Stores a result durably. While the log cannot be reached, tries again until the task's time to run is
         over; then the task is in doubt. It has OUTAGE_S at least. Returns a note if the result is too large for
         the log."""
-        has_time = False
-        mine = _Waiting(TaskResult(task.id, task.handler, text))
-        self._waiting.append(mine)
-        try:
-            while not mine.is_stored:
-                with self._writing:  # one thread writes for all that wait
-                    is_stored = mine.is_stored or self._write()
-                if not is_stored:
-                    if not has_time:
-                        task.extend(OUTAGE_S)
-                    has_time = True
-                    time.sleep(AGAIN_S)
-        finally:
-            self._waiting.remove(mine)
+        mine = Unstored(TaskResult(task.id, task.handler, text))
+        self.writer.store([mine], lambda: task.extend(OUTAGE_S))
+        if mine.error is not None:
+            raise mine.error
         return mine.note
-
-    def _write(self) -> bool:
-        return self._store([each for each in list(self._waiting) if not each.is_stored])
-
-    def _store(self, some: Sequence[_Waiting]) -> bool:
-        def keep(log: TaskLog) -> None:
-            if isinstance(log, ResultLog):  # otherwise ``before`` says that this log keeps none
-                log.keep_results([each.result for each in some])
-
-        try:
-            self._client.with_log(keep)
-        except TooLarge as error:
-            if len(some) > 1:
-                return all(self._store([each]) for each in some)
-            # The task has taken effect, so it must end. The tasks after it get ResultLost.
-            some[0].note = f"{_DROPPED} for the tasks after it: {error}"
-            _log.error("%s", some[0].note)
-        except (Unsent, UnknownAppend, LogUnusable, SubmitFailed):
-            return False
-        for each in some:
-            each.is_stored = True
-        return True
 
     # --- tasks that belong to this one ------------------------------------------------------------------------
 
@@ -212,8 +158,8 @@ class KeptResults:
         if handler is not None and not handler.keep_result:
             return f"{handler.name} keeps no results: {_DECLARE}"
         done = [each for each in told.get("attempts", ()) if each["ending"] == "done"]
-        if done and _DROPPED in (note := done[-1]["error"] or ""):
-            return f"its result is lost: {note[note.index(_DROPPED) :]}"
+        if done and DROPPED in (note := done[-1]["error"] or ""):
+            return f"its result is lost: {note[note.index(DROPPED) :]}"
         if done:
             return "its result is lost: it is too old, or the handler did not have keep_result=True then"
         return (

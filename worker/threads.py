@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -28,17 +28,20 @@ import msgspec
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.submits.owned_store import OUTAGE_S
 from oncekeeper.worker.attempt_runner import hosts
-from oncekeeper.worker.ends import Batch, End, leave
-from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, one_line
+from oncekeeper.worker.ends import Batch, End
+from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, leave, one_line
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
+from oncekeeper.worker.held_results import HeldResult, HeldResults
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode
 from oncekeeper.worker.room import BUSY_SHARE, Room
 from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, extend_cell
 
 SLOW_NS = 1_000_000  # a thread whose task takes longer does not count as awake
 TELL_NS = 2_000_000  # how long the ends of quick tasks may wait for the report
+STORING_NS = 20_000_000  # after so long, other threads go on in place of one that stores results
 IDLE_S = 60.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_NS_MIN = 500_000
@@ -132,6 +135,9 @@ class HandlerThreads:
         self._interruptible: dict[int, int] = {}
         self._interrupted: set[int] = set()
         self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
+        # Threads that store results, and since when. They are slow, but count as awake for tasks that keep results:
+        # more threads would only wait for the same write, and take the interpreter from it.
+        self._storing: dict[int, int] = {}
 
     def pace(self, handler: str, mode: Mode) -> Pace:
         return self._paces.setdefault((handler, mode), Pace())
@@ -199,6 +205,7 @@ class HandlerThreads:
                 if started and now - started > SLOW_NS and not self._slow[thread]:
                     self._slow[thread] = 1
                     self._awake -= 1
+            self._storing = {each: since for each, since in self._storing.items() if now - since < STORING_NS}
             self._wake()
             return bool(self._queue)
 
@@ -221,7 +228,9 @@ class HandlerThreads:
         # The room may have become smaller than the number of long tasks that run. Short ones do not wait for them.
         room = self._room.tasks if batch.work.is_long else self._room.most
         # Threads that are on their way will take tasks, too. Without them in the count, each would wake the next.
-        needed = min(pace.threads - self._awake, waiting - self._coming - here, room - self.running)
+        needed = min(
+            pace.threads - self._awake_for(batch), waiting - self._coming - here, room - self.running
+        )
         for _ in range(needed):
             if self._asleep:
                 self._asleep -= 1
@@ -231,6 +240,9 @@ class HandlerThreads:
             self._awake += 1
             self._coming += 1
         return needed < waiting
+
+    def _awake_for(self, batch: Batch) -> int:
+        return self._awake if batch.calls.writer is None else self._awake + len(self._storing)
 
     def _start(self) -> bool:
         thread = self._free.pop()
@@ -262,15 +274,61 @@ class HandlerThreads:
         found = self._next(thread)
         if found is None:
             return False
-        batch, pace = found
-        now = time.clock_gettime_ns(BOOT_CLOCK)
-        if now < pace.next_ns or (now < pace.next_lone_ns and len(batch.ids) == 1 and len(self._queue) == 1):
-            self._run(batch, thread)
-            return True
+        writer = found[0].calls.writer
+        held = None if writer is None else HeldResults(writer, self._end_held)
+        while found is not None:
+            batch, pace = found
+            now = time.clock_gettime_ns(BOOT_CLOCK)
+            is_lone = now < pace.next_lone_ns and len(batch.ids) == 1 and len(self._queue) == 1
+            if now < pace.next_ns or is_lone:
+                self._run(batch, thread, held)
+            else:
+                self._run_measured(batch, pace, thread, held, now)
+            found = self._more_of(pace, thread) if held is not None and held.may_go_on else None
+        if held is not None and held.last is not None:
+            self._store_held(held, held.last, thread)
+        return True
+
+    def _more_of(self, pace: Pace, thread: int) -> tuple[Batch, Pace] | None:
+        """Returns the next batch if it is of the same handler. Then its results share the write."""
+        with self._lock:
+            self._forget_slow(thread)
+            self._wake(here=1)
+            return self._queue[0] if self._queue and self._queue[0][1] is pace else None
+
+    def _store_held(self, held: HeldResults, last: HeldResult, thread: int) -> None:
+        # The cell tells the node that this process must not be ended yet, and bounds the wait.
+        cells, now = self._journal.cells, time.clock_gettime_ns(BOOT_CLOCK)
+        with self._lock:
+            cells[2 * thread] = now
+            cells[2 * thread + 1] = last.job.entry << 32 | last.position
+            extend_cell(cells, thread, last.job.work.ttr_ms, now + int(OUTAGE_S * 1e9))
+            if not self._slow[thread]:
+                self._slow[thread] = 1
+                self._awake -= 1
+                self._storing[thread] = now
+            self._wake()
+        held.store()
+        cells[2 * thread] = 0
+
+    def _end_held(self, stored: Sequence[HeldResult]) -> None:
+        end, done = self._ended.append, Ended.DONE
+        for each in stored:
+            if each.note or each.error is not None:
+                how, note, trace, cause, _ = each.failure()
+                times = each.started_ns, each.ended_ns
+                end(End(each.job, each.position, *times, how, each.reported, note, trace, cause))
+            else:
+                end(End(each.job, each.position, each.started_ns, each.ended_ns, done, each.reported))
+        self._tell()
+
+    def _run_measured(
+        self, batch: Batch, pace: Pace, thread: int, held: HeldResults | None, now: int
+    ) -> None:
         is_first = not pace.next_ns
         pace.next_ns = now + MEASURE_NS
         computed, queued = thread_times()
-        ran = self._run(batch, thread)
+        ran = self._run(batch, thread, held)
         busy_ns = time.clock_gettime_ns(BOOT_CLOCK) - now
         computed_until, queued_until = thread_times()
         pace.measured(busy_ns - (queued_until - queued), computed_until - computed, self._awake)
@@ -278,7 +336,6 @@ class HandlerThreads:
             pace.next_lone_ns = now + MEASURE_LONE_NS
         if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules
             self.samples[batch.work.handler] = ran, (computed_until - computed) // 1000
-        return True
 
     def _next(self, thread: int) -> tuple[Batch, Pace] | None:
         """Returns the batch that this thread continues with. Sleeps while it is not needed. None: the thread ends,
@@ -289,7 +346,7 @@ class HandlerThreads:
                 self._coming -= was_woken
                 self._forget_slow(thread)
                 self._wake(here=1)
-                if self._queue and self._awake <= self._queue[0][1].threads:
+                if self._queue and self._awake_for(self._queue[0][0]) <= self._queue[0][1].threads:
                     return self._queue[0]
                 self._awake -= 1
                 self._asleep += 1
@@ -312,10 +369,11 @@ class HandlerThreads:
     def _forget_slow(self, thread: int) -> None:
         self._journal.cells[2 * thread] = 0
         if self._slow[thread]:
+            self._storing.pop(thread, None)
             self._slow[thread] = 0
             self._awake += 1
 
-    def _run(self, batch: Batch, thread: int) -> int:
+    def _run(self, batch: Batch, thread: int, held: HeldResults | None) -> int:
         """Runs tasks of a batch, until none is left or it is time to report. Returns how many."""
         # The loop below uses only local names, because it runs a hundred thousand times a second.
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
@@ -393,6 +451,12 @@ class HandlerThreads:
                 states[position] = MARKS.get(how, failed)
                 until = clock(boot)
             else:
+                if held is not None and type(value) is HeldResult:
+                    until = clock(boot)
+                    if not held.hold(value, batch, position, now, until) or until > tell_at:
+                        break
+                    now = until
+                    continue
                 states[position] = finished
                 until = clock(boot)
                 if is_check:
@@ -405,5 +469,6 @@ class HandlerThreads:
             now = until
         cells[start_cell] = 0
         del self._batches[thread]
-        self._tell()
+        if self._ended:
+            self._tell()
         return ran

@@ -367,6 +367,9 @@ def test_results_are_kept_apart_from_parked_tasks_and_for_a_time(log: TaskLog) -
     assert [task.id for _, task in log.parked("dead", 0, 10)] == [2]
     assert [task.message for task in log.find_parked(Ids(((1, 3),), (key,)))] == [b"m"]
     assert log.kept_results(Ids(((1, 1),)))[0].handler == "shop.pay"
+    many = [TaskResult(n, "shop.pay", b"%d" % n) for n in range(3, 303)]
+    log.keep_results(many)
+    assert sorted(log.kept_results(Ids(((3, 999),))), key=lambda each: each.id) == many
 
 
 def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:

@@ -21,6 +21,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import cache
+from itertools import chain
 from typing import Any
 
 import google_crc32c
@@ -63,6 +65,7 @@ from oncekeeper.message.envelope import (
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
 _RESULT = "result"
+_RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
 _SWAP_GENERATION = (
     "INSERT INTO meta VALUES ('generation', ?)"
     " ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ?"
@@ -444,17 +447,20 @@ class TableLog:
     def keep_results(self, results: Sequence[TaskResult]) -> None:
         now_ms = self._clock_ms()
         tasks = [ParkedTask(_RESULT, each.id, each.text, each.handler, now_ms) for each in results]
-        rows = [self._parked_row(task) for task in seal_parked(self.ring, tasks)]
+        rows = [(0, *self._parked_row(task)) for task in seal_parked(self.ring, tasks)]
+        values = list(chain.from_iterable(rows))
         with self._write(alone=False) as database:
             # PostgreSQL looks there whether the server is still the same.
             self._standing(database, (self._turns.turn,))
             first = self._below_results()
-            database.executemany(
-                "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
-                " ON CONFLICT (id, kind) DO UPDATE"
-                " SET place = excluded.place, message = excluded.message, at_ms = excluded.at_ms",
-                [(first - number, *row) for number, row in enumerate(rows)],
-            )
+            values[::6] = range(first, first - len(rows), -1)
+            # ``executemany`` would wait for the interpreter's lock after each row, while we hold the log's.
+            # The numbers of rows are powers of two, so that there are few statements to prepare.
+            at = 0
+            while at < len(rows):
+                count = min(_RESULT_ROWS, 1 << (len(rows) - at).bit_length() - 1)
+                database.execute(_keep_results(count), values[6 * at : 6 * (at + count)])
+                at += count
 
     def _below_results(self) -> int:
         """Returns the place for a new result. The newest one is the lowest."""
@@ -545,6 +551,16 @@ class TableLog:
             return self._decoded(crc, message)[0]
         except InvalidTask:
             return None  # damaged; the node that reads the partition reports it
+
+
+@cache
+def _keep_results(count: int) -> str:
+    rows = ", ".join(["(?, ?, ?, ?, ?, ?)"] * count)
+    return (
+        f"INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES {rows}"
+        " ON CONFLICT (id, kind) DO UPDATE"
+        " SET place = excluded.place, message = excluded.message, at_ms = excluded.at_ms"
+    )
 
 
 def _keyed_ids(batches: Iterable[TaskBatch]) -> Iterator[bytes]:

@@ -1,0 +1,161 @@
+"""Real workers store the results of tasks that end together with one write, and each before its task is done.
+
+This file is also their application. Its log is a real one, with faults that files in the test's folder switch on.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from oncekeeper import App, Client
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.log.embedded.log import EmbeddedLog, open_log
+from oncekeeper.log.port import TaskResult, TooLarge, Unsent
+from oncekeeper.worker.messages import Ended
+from tests.support.worker_pool import bench, body, lines, until
+
+APP = f"{__name__}:app"
+FOLDER = "ONCE_TEST_RESULTS"
+KINDS = ("io", "cpu", "async")
+LARGE, BROKEN, RAISES, WAITS = -1, -2, -3, -4
+
+app = App("kept")
+
+
+def here(name: str) -> Path:
+    return Path(os.environ[FOLDER], name)
+
+
+def say(name: str, what: object) -> None:
+    with here(name).open("a") as file:
+        file.write(f"{what}\n")
+
+
+def act(n: int) -> int:
+    if n == RAISES:
+        raise ConnectionError
+    while n == WAITS and not here("go-on").exists():
+        time.sleep(0.01)
+    say("effects", n)
+    return n
+
+
+async def act_async(n: int) -> int:
+    return act(n)
+
+
+app.task(name="io", keep_result=True)(act)
+app.task(name="cpu", kind="cpu", keep_result=True)(act)
+app.task(name="async", keep_result=True)(act_async)
+
+
+@app.worker_start
+def use_a_log_with_faults() -> None:
+    keep = EmbeddedLog.keep_results
+
+    def keep_or_fail(log: EmbeddedLog, results: Sequence[TaskResult]) -> None:
+        say("tries", len(results))
+        values = {int(each.text) for each in results}
+        if here("away").exists():
+            raise Unsent("the log is away")
+        if LARGE in values:
+            raise TooLarge("it has too many bytes")
+        if BROKEN in values:
+            raise ValueError("nobody has expected this")
+        if 100 in values and here("kill-before").exists():
+            os.kill(os.getpid(), signal.SIGKILL)
+        keep(log, results)
+        if 100 in values and here("kill-after").exists():
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    opened = cache(lambda: open_log(here("log.db")))
+    EmbeddedLog.keep_results = keep_or_fail
+    Client.__init__ = lambda self: None
+    Client.with_log = lambda self, work: work(opened())
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(FOLDER, str(tmp_path))
+    open_log(here("log.db"), create=True).close()
+
+
+def kept() -> dict[object, int]:
+    with closing(open_log(here("log.db"))) as log:
+        return {each.id: int(each.text) for each in log.kept_results(Ids(((1, 10_000),)))}
+
+
+def effects() -> list[int]:
+    return sorted(map(int, lines(here("effects"))))
+
+
+def bodies(*numbers: int) -> list[bytes]:
+    return [body(n=n) for n in numbers]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_tasks_share_writes_and_a_result_that_cannot_be_stored_harms_no_other(kind: str) -> None:
+    numbers = [*range(1, 301)]
+    async with bench(here("work"), app=APP) as it:
+        ends = await it.run(f"kept.{kind}", *bodies(*numbers))
+        assert [(each.ended, each.results) for each in ends] == [(Ended.DONE, (b"%d" % n,)) for n in numbers]
+        assert (kept(), effects()) == ({n: n for n in numbers}, numbers)
+        assert len(lines(here("tries"))) < len(numbers)
+
+        ends = await it.run(f"kept.{kind}", *bodies(1, LARGE, 3, BROKEN, 5, RAISES, 7), start=1001)
+    done = Ended.DONE
+    assert [each.ended for each in ends] == [done, done, done, Ended.CRASHED, done, Ended.RAISED, done]
+    assert "the result was dropped for the tasks after it: it has too many bytes" in ends[1].error
+    assert "its result could not be stored: ValueError: nobody has expected this" in ends[3].error
+    assert {n: value for n, value in kept().items() if n > 1000} == {1001: 1, 1003: 3, 1005: 5, 1007: 7}
+
+
+@pytest.mark.parametrize("when", ["kill-before", "kill-after"])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_after_a_kill_at_the_write_only_tasks_with_a_stored_result_are_done(
+    kind: str, when: str
+) -> None:
+    here(when).touch()
+    async with bench(here("work"), app=APP) as it:
+        ends = await it.run(f"kept.{kind}", *bodies(*range(1, 201)))
+    by_end = {how: {n for n, each in enumerate(ends, 1) if each.ended is how} for how in Ended}
+    done, in_doubt = by_end[Ended.DONE], by_end[Ended.CRASHED]
+    assert len(done) + len(in_doubt) + len(by_end[Ended.NOT_STARTED]) == 200
+    assert (100 in in_doubt, 100 in kept()) == (True, when == "kill-after")
+    assert done <= kept().keys() <= set(effects()) <= done | in_doubt
+    assert len(effects()) == len(set(effects()))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: str) -> None:
+    here("away").touch()
+    async with bench(here("work"), app=APP) as it:
+        number = it.submit(f"kept.{kind}", bodies(1, 2, 3), ttr_ms=1000)
+        await until(lambda: lines(here("tries")), "the worker tries")
+        over_s = time.time() + 1.5
+        await until(lambda: here("tries").stat().st_mtime > over_s, "it still tries after the time to run")
+        assert it.ended == {}
+        here("away").unlink()
+        assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
+    assert (kept(), effects()) == ({1: 1, 2: 2, 3: 3}, [1, 2, 3])
+
+
+@pytest.mark.parametrize("kind", ["io", "cpu"])
+async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> None:
+    async with bench(here("work"), app=APP) as it:
+        await it.run(
+            f"kept.{kind}", *bodies(*range(1, 51)), start=101
+        )  # the first tasks of a process are not quick
+        number = it.submit(f"kept.{kind}", bodies(1, 2, WAITS))
+        await until(lambda: {1, 2} <= kept().keys(), "the first results are stored")
+        here("go-on").touch()
+        assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
+    assert kept()[3] == WAITS

@@ -1,0 +1,184 @@
+"""Lets quick tasks go on while their results wait for a shared write (``keep_result=True``).
+
+A write takes as long as a hundred quick tasks. So a thread *holds* the results of such tasks, runs the next ones,
+and stores all results together after a few milliseconds. Until then the marks of these tasks stay "started", and
+they are not reported. If the worker dies, they are in doubt, like any task whose result is not stored yet.
+
+Coroutines hold nothing. Each waits for its result, and those that end in one turn of the event loop share a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from contextvars import Context
+from functools import partial
+from typing import Any, ClassVar
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import InDoubt
+from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.worker.failures import Failure, failure_of, leave, one_line
+from oncekeeper.worker.messages import Ended
+from oncekeeper.worker.result_writer import ResultWriter, Unstored
+from oncekeeper.worker.work_journal import State
+
+HELD_MAX = 1000
+"""A thread holds no more results when its own and those that wait for the log are so many."""
+HELD_BYTES_MAX = 1 << 20
+HOLD_NS = 5_000_000
+QUICK_NS = 1_000_000  # after a task that took longer, the results are stored at once
+WATCH_S = 0.02  # results wait for a slow task for twice as long at most
+LOOK_S = 1.0  # a coroutine that waits so long for the log gets more time
+
+
+class HeldResult(Unstored):
+    """What an attempt returns in place of the handler's value, if the result is not stored yet."""
+
+    job: Any = None
+    """Has the ``states`` of its Work, which are the marks."""
+    position: int = 0
+    started_ns: int = 0
+    ended_ns: int = 0
+
+    def failure(self) -> Failure:
+        """Returns how its task ended, if there is a note or an error."""
+        if self.error is None:
+            return Failure(Ended.DONE, self.note)
+        return failure_of(not_stored(self.error), lambda _: False, b"")
+
+    @property
+    def reported(self) -> bytes | None:
+        """The result for the node's history."""
+        return None if self.error is not None or self.result.text == b"null" else self.result.text
+
+
+def not_stored(error: Exception) -> InDoubt:
+    """The task took effect, so it must not count as failed."""
+    doubt = InDoubt(f"it ended, but its result could not be stored: {one_line(error)}")
+    doubt.__cause__ = error
+    return doubt
+
+
+class HeldResults:
+    """The results that one thread holds. ``on_over`` gets them in their order, when they are stored and their tasks
+    are marked. Another thread may call it."""
+
+    _watched: ClassVar[set[HeldResults]] = set()
+    _has_news = threading.Event()
+    _watcher_starts = threading.Lock()
+
+    def __init__(self, writer: ResultWriter, on_over: Callable[[Sequence[HeldResult]], object]) -> None:
+        self._writer = writer
+        self._on_over = on_over
+        self._held: deque[HeldResult] = deque()
+        self._storing = threading.Lock()
+        self._room = self._bytes = self._until_ns = 0
+        self.last: HeldResult | None = None
+        """The newest one, until ``store`` has returned."""
+        self.may_go_on = False
+        """Whether the thread may run another task before it calls ``store``."""
+
+    def hold(self, one: HeldResult, job: Any, position: int, started_ns: int, ended_ns: int) -> bool:
+        """Returns ``may_go_on``."""
+        one.job, one.position, one.started_ns, one.ended_ns = job, position, started_ns, ended_ns
+        self._held.append(one)
+        if self.last is None:
+            self._room = HELD_MAX - self._writer.waiting if self._watch() else 0
+            self._bytes, self._until_ns = 0, ended_ns + HOLD_NS
+        self.last = one
+        self._room -= 1
+        self._bytes += len(one.result.text)
+        has_room = self._room > 0 and self._bytes < HELD_BYTES_MAX
+        self.may_go_on = has_room and ended_ns < self._until_ns and ended_ns - started_ns < QUICK_NS
+        return self.may_go_on
+
+    def store(self) -> None:
+        """Returns when all results are over. The caller gives itself OUTAGE_S for that."""
+        self._watched.discard(self)
+        self._store()
+        self.last = None
+
+    def _store(self) -> None:
+        with self._storing:
+            if not (some := [self._held.popleft() for _ in range(len(self._held))]):
+                return
+            self._writer.store(some, lambda: None)
+            # Only now. Whoever reads "finished" relies on the result.
+            finished = int(State.FINISHED)
+            for each in some:
+                if each.error is None:
+                    each.job.states[each.position] = finished
+            self._on_over(some)
+
+    def _watch(self) -> bool:
+        """Lets another thread store these results if the next task is slow. Returns False if there is no thread."""
+        self._watched.add(self)
+        if self._has_news.is_set():
+            return True
+        if self._watcher_starts.acquire(blocking=False):
+            try:
+                threading.Thread(target=self._run_watcher, name="held results", daemon=True).start()
+            except RuntimeError:
+                self._watcher_starts.release()
+                return False
+        self._has_news.set()
+        return True
+
+    @classmethod
+    def _run_watcher(cls) -> None:
+        try:
+            while cls._has_news.wait():
+                before = cls._watched.copy()
+                time.sleep(WATCH_S)
+                for slow in before & cls._watched:
+                    if slow._held:
+                        slow._store()
+                cls._has_news.clear()
+                if cls._watched:
+                    cls._has_news.set()
+        except BaseException as error:  # noqa: BLE001 - the ends of tasks would be lost
+            leave(error)
+
+
+class AwaitedResults:
+    """Stores the results of coroutines. Only for the thread of one event loop."""
+
+    def __init__(self, threads: Callable[[], Executor]) -> None:
+        self._threads = threads
+        self._turn: list[tuple[CurrentTask, Unstored, asyncio.Future[None]]] = []
+
+    def store(self, writer: ResultWriter, task: CurrentTask, one: Unstored) -> asyncio.Future[None]:
+        """Returns a future that is done when ``one`` is over."""
+        loop = asyncio.get_running_loop()
+        if not self._turn:
+            loop.call_soon(self._write, writer, context=Context())
+        self._turn.append((task, one, over := loop.create_future()))
+        return over
+
+    def _write(self, writer: ResultWriter) -> None:
+        loop = asyncio.get_running_loop()
+        turn, self._turn = self._turn, []
+
+        def give_time() -> None:
+            for task, _, _ in turn:
+                task.extend(OUTAGE_S)
+
+        def end(error: BaseException | None) -> None:
+            timer.cancel()
+            for _, one, over in turn:
+                if not one.is_over:
+                    one.error = RuntimeError(one_line(error) if error else "no write was made")
+                if not over.done():  # otherwise its task was cancelled
+                    over.set_result(None)
+
+        timer = loop.call_later(LOOK_S, give_time)
+        work = partial(writer.store, [one for _, one, _ in turn], give_time)
+        try:
+            loop.run_in_executor(self._threads(), work).add_done_callback(lambda done: end(done.exception()))
+        except RuntimeError as error:  # no thread can be started
+            end(error)
