@@ -5,11 +5,10 @@ from __future__ import annotations
 import ssl
 from collections.abc import Sequence
 
-import aiohttp
 import msgspec
 
 from oncekeeper.message.envelope import UNDECODABLE
-from oncekeeper.node.peers import in_words
+from oncekeeper.node.http_session import HttpSession, RequestFailed
 
 ASK_S = 10.0
 CONNECT_S = 2.0
@@ -25,9 +24,8 @@ class NodeClient:
     def __init__(self, addresses: Sequence[str], token: str, tls: ssl.SSLContext | None) -> None:
         """``addresses``: HOST:PORT of each node. ``tls``: checks their certificates; None for plain HTTP."""
         self._addresses = list(addresses)
-        self._token = token
         self._tls = tls
-        self._session: aiohttp.ClientSession | None = None
+        self._session = HttpSession(token)
 
     async def ask(self, method: str, path: str, body: bytes | None = None, token: str = "") -> Answer:
         """Returns the first answer of a node that can serve the request. If no node can, the answer is 503, or 504
@@ -35,24 +33,17 @@ class NodeClient:
 
         A request may reach two nodes. All that the console asks of nodes may be asked twice.
         """
-        session = self._open()
-        scheme = "http" if self._tls is None else "https"
         said, is_unknown = "", False
         for address in list(self._addresses):
             try:
-                async with session.request(
-                    method,
-                    f"{scheme}://{address}{path}",
-                    data=body,
-                    headers={"Authorization": f"Bearer {token}"} if token else None,
-                    ssl=self._tls if self._tls is not None else True,
-                    allow_redirects=False,
-                ) as response:
-                    answer = Answer(response.status, await response.read(), is_unknown)
-            except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                is_unknown |= method != "GET" and not isinstance(error, aiohttp.ClientConnectorError)
-                said = said or f"{address}: {in_words(error) or 'no answer'}"
+                status, content = await self._session.ask(
+                    address, self._tls, method, path, body, timeout_s=ASK_S, connect_s=CONNECT_S, token=token
+                )
+            except RequestFailed as error:
+                is_unknown |= method != "GET" and error.was_sent
+                said = said or f"{address}: {str(error) or 'no answer'}"
             else:
+                answer = Answer(status, content, is_unknown)
                 if answer.status not in (503, 504):
                     return answer
                 # 503: this node has no quorum, or is stopping. 504: it does not know what came of the request.
@@ -64,17 +55,7 @@ class NodeClient:
         return Answer(504 if is_unknown else 503, body)
 
     async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
-
-    def _open(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            # trust_env stays off: a proxy of the environment must never see the token.
-            self._session = aiohttp.ClientSession(
-                headers={"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"},
-                timeout=aiohttp.ClientTimeout(total=ASK_S, sock_connect=CONNECT_S),
-            )
-        return self._session
+        await self._session.close()
 
 
 def error_of(answer: Answer) -> str:

@@ -10,9 +10,10 @@ from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.node.http.requests import ROLE, WHO, ActBody, EpochMs, when
+from oncekeeper.node.http.requests import ROLE, WHO, ActBody, EpochMs
 from oncekeeper.node.http.schedules import DeleteQuery
 from oncekeeper.node.operations.access import give_access, take_access
+from oncekeeper.node.operations.texts import when
 
 Role = Literal["metrics", "submit", "pull", "view", "operate", "deploy", "admin"]
 

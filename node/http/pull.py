@@ -10,17 +10,13 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.dedup.pasts import PASTS_SINCE
+from oncekeeper.dedup.ids import id_text
 from oncekeeper.handlers import RESULT_BYTES_MAX
 from oncekeeper.message.envelope import TTR_MS_MAX
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable
-from oncekeeper.node.http.requests import read_id
-from oncekeeper.node.operations.cancel_and_retry import propose_one, spans_of
-from oncekeeper.node.operations.lookup import messages_of
-from oncekeeper.node.operations.rule import rule
+from oncekeeper.node.operations.pulled_tasks import extend, take_answers
+from oncekeeper.node.operations.texts import read_id
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd, PulledTask
-from oncekeeper.raft.ledger.commands import Extend, Outcome, Verdict
 from oncekeeper.retries import AFTER_MS_MAX
 from oncekeeper.text.cutting import cut, quoted
 from oncekeeper.worker.messages import Mode
@@ -28,7 +24,6 @@ from oncekeeper.worker.messages import Mode
 TASKS_MAX = 1000
 WAIT_MS_MAX = 60_000
 ERROR_CHARS = 2000
-_VERDICTS = {"done": Verdict.EXECUTED, "failed": Verdict.NOT_EXECUTED, "refused": Verdict.NOT_EXECUTED}
 
 
 class PullBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -127,32 +122,8 @@ async def post_answers(node: NodeApi, body: AnswersBody) -> AnswersAnswer:
     out. If such a task is in doubt, `done` and `failed` still decide it: its `outcome` is `ruled`. Asking again is
     safe.
     """
-    answers = [_answer(row, at) for at, row in enumerate(body.answers)]
-    late = node.pulled.answer(answers)
-    names = await _handlers_of(node, [each.task for each in late])
-    pulled = {name: info for name, info in node.handlers.items() if info.kind == PULLED}
-    # No program may decide about tasks that the nodes run themselves.
-    outcomes = {task: f"{name} has no kind='pulled'" for task, name in names.items() if name not in pulled}
-    rulings: dict[tuple[str, bool], dict[TaskId, int]] = {}
-    for each in late:
-        if each.ended in _VERDICTS and each.task not in outcomes:
-            # If the handler has a check, "failed" may be the answer of the check. That must not use up a retry.
-            is_of_run = each.task in names and pulled[names[each.task]].on_doubt != "check"
-            rulings.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = each.fence
-    for (ended, failed), fences in sorted(rulings.items()):
-        reason = f"the program that fetched it says: {ended}"
-        outcomes |= await rule(
-            node, fences, _VERDICTS[ended], "answer", reason, gave_up=ended == "refused", failed=failed
-        )
-    return AnswersAnswer([LateRow(id_text(each.task), outcomes.get(each.task, "too late")) for each in late])
-
-
-async def _handlers_of(node: NodeApi, tasks: list[TaskId]) -> dict[TaskId, str]:
-    """Returns the handler of each task whose message the log has."""
-    if not tasks:
-        return {}
-    found = await node.with_log(lambda log: messages_of(log, tasks))
-    return {task_id: batch.handler for task_id, (batch, _) in found.items() if batch is not None}
+    late = await take_answers(node, [_answer(row, at) for at, row in enumerate(body.answers)])
+    return AnswersAnswer([LateRow(id_text(task_id), outcome) for task_id, outcome in late])
 
 
 def _answer(row: EndedRow, at: int) -> PulledEnd:
@@ -192,11 +163,4 @@ async def post_extend(node: NodeApi, body: ExtendBody) -> ExtendAnswer:
     `ttr_ms` counts from now, and never shortens its time. `extended` is false if its time was over already. Then
     stop the work if you can, because the task is in doubt.
     """
-    task_id = read_id(body.task, "task")
-    if not node.pulled.extend(body.fence, task_id, body.ttr_ms):
-        return ExtendAnswer(False)
-    if node.ledger.version < PASTS_SINCE or node.ledger.describe(task_id).state != "claimed":
-        return ExtendAnswer(True)  # a check has no claim, and may be asked twice at once
-    # The time must hold also if this node dies.
-    answer = await propose_one(node, Extend(body.fence, ids_of([task_id]), body.ttr_ms), "the extension")
-    return ExtendAnswer(spans_of(answer)[0].outcome is Outcome.SETTLED)
+    return ExtendAnswer(await extend(node, read_id(body.task, "task"), body.fence, body.ttr_ms))

@@ -17,9 +17,9 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, inspect
 
-from oncekeeper.dedup.ids import TaskId, id_text, parse_id
+from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import NAME, UNDECODABLE, explain, parse_time, time_text
+from oncekeeper.message.envelope import NAME, UNDECODABLE, explain, parse_time
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted
@@ -238,16 +238,5 @@ def reply(body: Any, status: int = 200) -> web.Response:
     return response
 
 
-def when(epoch_ms: int) -> str | None:
-    return time_text(epoch_ms) if epoch_ms > 0 else None
-
-
 def id_texts(ids: Any) -> list[str]:
     return [id_text(task_id) for task_id in ids]
-
-
-def read_id(text: str, field: str) -> TaskId:
-    try:
-        return parse_id(text)
-    except ValueError as error:
-        raise ApiError(400, f"{field}: {error}", field) from None

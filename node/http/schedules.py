@@ -12,9 +12,10 @@ from oncekeeper import schedules
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidSchedule
 from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.node.http.requests import BLOCKS, ActBody, By, Query, read_id, when
+from oncekeeper.node.http.requests import BLOCKS, ActBody, By, Query
 from oncekeeper.node.leader.schedule_firer import next_firing_ms
 from oncekeeper.node.operations import change_schedules
+from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.raft.ledger.state import Schedule
 
 

@@ -10,17 +10,17 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from oncekeeper.dedup.ids import TaskId, id_text, parse_id
-from oncekeeper.node.api import ApiError, NodeApi, fresh
-from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, read_id
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
-from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
+from oncekeeper.node.operations.suspects import SuspectsAnswer, list_suspects
+from oncekeeper.node.operations.texts import read_id
 from oncekeeper.raft.ledger.commands import Verdict
 
 RULED_MAX = 4_000  # of one request; each may need a command of its own, and a proposal has room for 4,096
 CHECKED_MAX = 100  # of one request; each is a call of the application's code
-NAMED_AT_ONCE = 20  # messages to read at a time; the node's own work waits for the log's thread meanwhile
 
 
 class SuspectsQuery(Query):
@@ -28,66 +28,12 @@ class SuspectsQuery(Query):
     after: After = ""
 
 
-class SuspectRow(msgspec.Struct, kw_only=True):
-    id: str
-    fence: int
-    node: str
-    incarnation: int
-    attempt: int
-    why: str
-    since_ms_ago: int
-    testified_started: int
-    held: bool
-    held_by: str | None
-    reason: str | None
-    handler: str | None = None
-    queue: str | None = None
-    has_check: Annotated[bool, Meta(description="whether /v1/suspects/check can ask again")] = False
-
-
-class SuspectsAnswer(msgspec.Struct):
-    suspects: list[SuspectRow]
-    next: str | None
-    total: int
-    held: int
-    stale: bool
-
-
 async def get_suspects(node: NodeApi, query: SuspectsQuery) -> SuspectsAnswer:
     """Tasks in doubt
 
     In the order of their ids.
     """
-    is_fresh = await fresh(node)
-    rows, following = suspects_page(node, query.limit, query.after)
-    for at in range(0, len(rows), NAMED_AT_ONCE):
-        some = [parse_id(row.id) for row in rows[at : at + NAMED_AT_ONCE]]
-        named = await node.with_log(lambda log, some=some: messages_of(log, some))  # type: ignore[misc]
-        for row, task_id in zip(rows[at : at + NAMED_AT_ONCE], some, strict=True):
-            batch, reason = named.get(task_id, (None, None))
-            if batch is not None:
-                row.handler, row.queue = batch.handler, batch.queue
-                info = node.handlers.get(batch.handler)
-                row.has_check = row.held and info is not None and info.on_doubt == "check"
-            row.reason = row.reason or reason
-    counts = node.ledger.counts()
-    return SuspectsAnswer(rows, following, counts.suspect, counts.held, stale=not is_fresh)
-
-
-def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:
-    rows: list[SuspectRow] = []
-    for run in node.ledger.suspects(read_id(after, "after") if after else None, limit + 1):
-        one = run.suspect
-        since_ms_ago = max(0, node.ledger.now_ms - one.since_ms)
-        for task_id in run.ids:
-            row = SuspectRow(
-                id=id_text(task_id), fence=one.fence, node=one.node, incarnation=one.incarnation,
-                attempt=one.attempt, why=one.why, since_ms_ago=since_ms_ago,
-                testified_started=len(one.testified), held=bool(one.held_by), held_by=one.held_by or None,
-                reason=one.held_reason or None,
-            )  # fmt: skip
-            rows.append(row)
-    return rows[:limit], rows[limit - 1].id if len(rows) > limit else None
+    return await list_suspects(node, query.limit, query.after)
 
 
 Fences = Annotated[list[int], Meta(description="of each id the one that the list of suspects shows")]

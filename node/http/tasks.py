@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from enum import Enum
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeApi, ask_all
-from oncekeeper.node.history.model import Attempt, Ending, EventKind, OutputLine, RecordedEvent
-from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query, read_id, when
+from oncekeeper.node.api import NodeApi
+from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
+from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
+from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.text.cutting import cut_bytes
 
 WAIT_MS_MAX = 60_000
 PARTITIONS_MAX = 4096
 START_BYTES = 4000  # of a value that is left out
 MANY_MAX = 1000  # tasks of one request
-State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
 
 
 def one_of(kind: type[Enum]) -> Meta:
@@ -181,54 +180,12 @@ async def get_tree(node: NodeApi, id: TaskId) -> Branch:
 # --- what it has printed ------------------------------------------------------------------------------------
 
 
-class LogLine(msgspec.Struct):
-    at: str | None
-    level: str
-    text: str
-    logger: Annotated[str, Meta(description="empty: it was printed")]
-    exception: str
-
-
-class AttemptLogs(msgspec.Struct):
-    attempt: int
-    fence: int
-    node: str
-    lines: list[LogLine]
-
-
-class LogsAnswer(msgspec.Struct):
-    attempts: list[AttemptLogs]
-    unreachable: tuple[str, ...] = ()
-
-
 async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     """What a task has printed and logged
 
     By attempt. Attempts that failed are kept as long as the history; of others, only running and recent ones.
     """
-    ours = await _own_logs(node, id_text(id))
-    if query.local:
-        return LogsAnswer(ours)
-    answers, silent = await ask_all(node, f"/v1/tasks/{id_text(id)}/logs?local=1", LogsAnswer)
-    ours += [attempt for answer in answers.values() for attempt in answer.attempts]
-    return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)))
-
-
-async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:
-    recent = node.printed(task)
-    outputs = await asyncio.to_thread(node.records.outputs, task)
-    kept = {output.fence for output in outputs}
-    outputs += [output for output in recent if output.fence not in kept]  # the others were kept meanwhile
-    found: dict[int, AttemptLogs] = {}
-    for output in outputs:
-        empty = AttemptLogs(output.attempt, output.fence, node.identity.node, [])
-        found.setdefault(output.fence, empty).lines += map(_log_line, output.lines)
-    return list(found.values())
-
-
-def _log_line(line: OutputLine) -> LogLine:
-    level = logging.getLevelName(line.level).lower()
-    return LogLine(when(line.at_ms), level, line.text, line.logger, line.exception)
+    return await task_logs(node, id, query.local)
 
 
 # --- results ------------------------------------------------------------------------------------------------

@@ -28,6 +28,7 @@ LINES: Sequence[Sequence[str]] = (
         "chaos/invariants",
         "node/api.py",
         "node/coordinator",
+        "node/http_session.py",
         "node/ports.py",
     ),
     ("node/telemetry", "raft/replica.py"),

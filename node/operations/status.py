@@ -1,0 +1,214 @@
+"""Counts the tasks of the cluster by state, from what each node reports of its own partitions.
+
+The answer says "idle" only if it is true. This is why:
+
+- Let T be the moment at which the ends of the log's partitions are read. All reports are older. The report of a
+  partition says: at its moment t, every task below the *frontier* was settled, or a suspect. Ends only grow. So
+  if the frontier is equal to the end at T, nothing was appended between t and T. If this is true for all
+  partitions, all tasks in the log were settled at T. A task may submit another one and then settle, but the
+  append of the other one moves an end. Tasks that were submitted before the request are below the ends, so none
+  is missed.
+- A person may rule on a suspect, or retry a dead letter, and then a task runs again without an append. The
+  ``fresh`` at the start makes sure that our ledger has all such changes that were acknowledged before the
+  request. There the task counts as "retrying" or "claimed", even if it is still parked. So the ledger's counts
+  must be zero, too, and each report must be at least as new as the ledger was then.
+- A delayed task is in the log's store, below its partition's position. The store's counts are read before the
+  ends. If the task was enqueued in between, it has moved an end. If it was stored before a report,
+  it is counted until it has ended.
+- A task in an outbox is not in the log yet. Each node looks into its outbox after it has made its report, so it
+  sees what its tasks have put there. A row is deleted only after its task was appended, so a row that is gone by
+  then has moved an end.
+
+If the log cannot be reached, the answer has only what the nodes report, with a note, and never says "idle".
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import delays_of
+from oncekeeper.log.port import LogByQueue, TaskLog
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.api import (
+    LocalStatus,
+    NodeApi,
+    PartitionStatus,
+    ask_all,
+    fresh,
+)
+from oncekeeper.node.operations.clocks import clock_notes
+from oncekeeper.node.operations.disks import status_with_disks
+from oncekeeper.node.operations.node_rows import NodeRow, node_row
+from oncekeeper.node.operations.served_queues import unserved_queues
+from oncekeeper.node.operations.texts import State
+from oncekeeper.node.telemetry.stall import Stall, by_cause
+
+OUTBOX_S = 0.8
+"""How long a report waits for the outbox. Another node waits FAN_OUT_MS for the report."""
+
+
+class Merged(msgspec.Struct, frozen=True):
+    owners: dict[int, LocalStatus]
+    views: dict[int, PartitionStatus]
+    contested: set[int]  # partitions that two nodes report, because they are moving from one to the other
+
+
+def merge(reports: list[LocalStatus]) -> Merged:
+    owners: dict[int, LocalStatus] = {}
+    views: dict[int, PartitionStatus] = {}
+    contested: set[int] = set()
+    for report in sorted(reports, key=lambda each: each.applied_index):
+        for view in report.partitions:
+            if view.partition in views:
+                contested.add(view.partition)
+            owners[view.partition], views[view.partition] = report, view
+    return Merged(owners, views, contested)
+
+
+class PartitionRow(msgspec.Struct, kw_only=True):
+    partition: int
+    owner: str | None
+    position: int
+    committed: int
+    frontier: int
+    end: int
+    waiting: int
+    delayed: int
+    running: int
+    suspect: int
+
+
+class StatusAnswer(msgspec.Struct, kw_only=True):
+    tasks: dict[State, int]
+    held: int
+    idle: bool
+    fresh: bool
+    applied_index: int
+    nodes: list[NodeRow]
+    voters: list[str]
+    """A majority of them must work together. The other nodes are observers."""
+    partitions: list[PartitionRow]
+    unreachable: list[str]
+    paused_queues: list[str]
+    unserved_queues: list[str]
+    """Their tasks wait, because every live node was told to serve other queues."""
+    outbox: int | None
+    """So many tasks at least are still in an outbox; null if it cannot be read. Busy nodes do not look."""
+    stuck: list[Stall]
+    """The tasks that will not move without a person, by cause."""
+
+
+async def own_report(node: NodeApi) -> LocalStatus:
+    status = await status_with_disks(node)
+    if status.running or (found := await node.look_at_outbox(OUTBOX_S)) is None:
+        return status
+    return msgspec.structs.replace(
+        status, outbox=None if found.is_unknown else sum(rows.count for rows in found.rows)
+    )
+
+
+async def _reports(node: NodeApi) -> tuple[list[LocalStatus], dict[str, str]]:
+    """Returns the reports of all nodes that answer, our own first, and why the others do not."""
+    asked_ms = wall_ms()
+    answers, silent = await ask_all(node, "/v1/status?local=1", LocalStatus)
+    reports = [await own_report(node), *answers.values()]
+    wrong = clock_notes({report.node: report.clock_ms for report in reports}, asked_ms, wall_ms())
+    for at, report in enumerate(reports):
+        if note := wrong.get(report.node):
+            reports[at] = msgspec.structs.replace(report, notes=(*report.notes, note))
+    return reports, silent
+
+
+async def cluster_status(node: NodeApi) -> StatusAnswer:
+    is_fresh = await fresh(node)
+    need_index = node.ledger.applied_index
+    reports, silent = await _reports(node)
+    in_outbox = [report.outbox for report in reports]
+    # Read the positions after the reports: the proof above needs this order.
+    try:
+        kept, paused, ends, committed, queues = await node.with_log(_positions)
+    except LogUnusable as error:
+        # Show what the nodes report, and say what is wrong. A person may be asking just because of that.
+        trouble = f"the task log cannot be asked: {error}"
+        reports[0] = msgspec.structs.replace(reports[0], notes=(*reports[0].notes, trouble))
+        views = merge(reports).views
+        kept, paused, queues = {}, {}, {}
+        ends = {number: view.frontier for number, view in views.items()}
+        committed = {number: view.position for number, view in views.items()}
+        is_idle = False
+    else:
+        is_idle = is_fresh
+    counts = node.ledger.counts()
+    merged = merge(reports)
+    partitions = [
+        _partition(p, end, committed.get(p, 0), (kept.get(p, 0), paused.get(p, 0)), merged)
+        for p, end in sorted(ends.items())
+    ]
+    waiting_queues = {queues[row.partition] for row in partitions if row.waiting and row.partition in queues}
+    totals: dict[State, int] = {
+        name: sum(getattr(row, name) for row in partitions) for name in ("waiting", "delayed", "running")
+    }
+    # These tasks may run again, but no partition has them yet: they are parked,
+    # and will be appended to the log again.
+    totals["waiting"] += max(0, counts.retrying - totals["waiting"] - totals["delayed"])
+    quiet = (
+        is_idle
+        and not merged.contested
+        and all(p in merged.views for p in ends)
+        and all(owner.applied_index >= need_index for owner in merged.owners.values())
+        and not any(totals.values())
+        and not counts.claimed
+        and all(rows == 0 for rows in in_outbox)
+        and not any(report.running for report in reports)
+    )
+    return StatusAnswer(
+        tasks={
+            **totals, "suspect": counts.suspect, "executed": counts.executed, "dead": counts.dead,
+            "cancelled": counts.cancelled,
+        },
+        held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
+        nodes=[node_row(report) for report in sorted(reports, key=lambda each: each.node)],
+        voters=sorted(node.members[1].voters),
+        partitions=partitions, unreachable=sorted(silent),
+        paused_queues=sorted(name for name, one in node.ledger.queues.items() if one.paused),
+        unserved_queues=unserved_queues(node, waiting_queues.union(*(report.unserved for report in reports))),
+        outbox=max(filter(None, in_outbox), default=None if None in in_outbox else 0),
+        stuck=by_cause(stall for report in reports for stall in report.stalls),
+    )  # fmt: skip
+
+
+_ByPartition = dict[int, int]
+
+
+def _positions(log: TaskLog) -> tuple[_ByPartition, _ByPartition, _ByPartition, _ByPartition, dict[int, str]]:
+    delays = delays_of(log)
+    kept, paused = (delays.counts(), delays.paused_counts()) if delays is not None else ({}, {})
+    ends = log.ends()
+    queues = {number: log.queue_of(number) for number in ends} if isinstance(log, LogByQueue) else {}
+    return kept, paused, ends, log.committed(), queues
+
+
+def _partition(
+    partition: int, end: int, committed: int, kept: tuple[int, int], merged: Merged
+) -> PartitionRow:
+    """Returns the row of one partition.
+
+    ``kept``: how many of its tasks are in the store of delayed tasks, and how many of these belong to paused
+    queues. The owner has loaded some of them (``in_hand``), and counts those itself.
+    """
+    view = merged.views.get(partition)
+    if view is None:
+        # No node reports this partition. All its tasks that are not committed count as waiting.
+        view = PartitionStatus(partition, committed, committed)
+        owner = None
+    else:
+        owner = merged.owners[partition].node
+    unread = max(0, end - view.frontier)
+    stored = max(0, kept[0] - view.in_hand)
+    paused = min(stored, kept[1])
+    return PartitionRow(
+        partition=partition, owner=owner, position=view.position, committed=committed, frontier=view.frontier,
+        end=end, waiting=view.waiting + unread + paused, delayed=view.delayed + stored - paused,
+        running=view.running, suspect=view.suspect,
+    )  # fmt: skip

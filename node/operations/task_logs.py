@@ -1,0 +1,62 @@
+"""Collects from all nodes what a task has printed and logged."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.history.model import OutputLine
+from oncekeeper.node.operations.texts import when
+
+
+class LogLine(msgspec.Struct):
+    at: str | None
+    level: str
+    text: str
+    logger: Annotated[str, Meta(description="empty: it was printed")]
+    exception: str
+
+
+class AttemptLogs(msgspec.Struct):
+    attempt: int
+    fence: int
+    node: str
+    lines: list[LogLine]
+
+
+class LogsAnswer(msgspec.Struct):
+    attempts: list[AttemptLogs]
+    unreachable: tuple[str, ...] = ()
+
+
+async def task_logs(node: NodeApi, task_id: TaskId, local: bool) -> LogsAnswer:
+    """``local``: asks no other node."""
+    ours = await _own_logs(node, id_text(task_id))
+    if local:
+        return LogsAnswer(ours)
+    answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}/logs?local=1", LogsAnswer)
+    ours += [attempt for answer in answers.values() for attempt in answer.attempts]
+    return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)))
+
+
+async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:
+    recent = node.printed(task)
+    outputs = await asyncio.to_thread(node.records.outputs, task)
+    kept = {output.fence for output in outputs}
+    outputs += [output for output in recent if output.fence not in kept]  # the others were kept meanwhile
+    found: dict[int, AttemptLogs] = {}
+    for output in outputs:
+        empty = AttemptLogs(output.attempt, output.fence, node.identity.node, [])
+        found.setdefault(output.fence, empty).lines += map(_log_line, output.lines)
+    return list(found.values())
+
+
+def _log_line(line: OutputLine) -> LogLine:
+    level = logging.getLevelName(line.level).lower()
+    return LogLine(when(line.at_ms), level, line.text, line.logger, line.exception)

@@ -1,0 +1,61 @@
+"""What a search for tasks asks for, and what it finds (node/operations/search.py)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.node.history.model import (
+    Cursor,
+)
+
+
+class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields mean the same as the parameters of ``GET /v1/tasks``. Times are milliseconds of the epoch."""
+
+    state: str = ""
+    queue: str = ""
+    handler: str = ""
+    error: str = ""
+    cause: str = ""
+    since: int = 0
+    until: int = 0
+    due_before: int = 0
+    limit: int
+    after: str = ""
+    uncopied: bool = False
+
+    def fits(self, queue: str, handler: str) -> bool:
+        return (not self.queue or queue == self.queue) and (not self.handler or handler == self.handler)
+
+    def fits_time(self, at_ms: int) -> bool:
+        return at_ms >= self.since and (not self.until or at_ms < self.until)
+
+    def cursor(self) -> Cursor:
+        """Returns ``after`` as a place in the log. Raises NoCursor."""
+        return Cursor.parse(self.after) if self.after else Cursor(0, 0)
+
+
+class TaskRow(msgspec.Struct):
+    """One task. Fields that its source does not know are null."""
+
+    id: str
+    state: str
+    queue: str | None = None
+    handler: str | None = None
+    attempt: int | None = None
+    node: str | None = None
+    due: str | None = None
+    submitted: str | None = None
+    started: str | None = None
+    ended: str | None = None
+    error: str | None = None
+
+
+class TasksAnswer(msgspec.Struct):
+    tasks: list[TaskRow]
+    next: str | None
+    unreachable: list[str]
+
+
+Found = tuple[list[TaskRow], str | None]
+"""The rows of a page, and where the next page begins (None: there is none)."""
