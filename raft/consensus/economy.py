@@ -50,7 +50,7 @@ class Economy:
     _late_index = 0  # the entry that must be committed by then
     _round_at = inf
     _round_index = 0  # the last entry at the last round
-    _sync_s = 0.0
+    _slow_share = 0.0  # of the last syncs. A mean of their times would follow a single long one
 
     def beat(self, last: int, are_patient: bool) -> None:
         """Decides at each heartbeat whether there is economy until the next one."""
@@ -59,11 +59,11 @@ class Economy:
         self._round_at = self._late_at = inf
 
     def synced(self, took_s: float) -> None:
-        self._sync_s += 0.1 * (took_s - self._sync_s)
+        self._slow_share += 0.1 * ((took_s > QUICK_SYNC_S) - self._slow_share)
 
     @property
     def has_quick_disk(self) -> bool:
-        return self._sync_s < QUICK_SYNC_S
+        return self._slow_share < 0.5
 
     def helpers(self, followers: Collection[Node], count: int, commit: int, now: float) -> Collection[Node]:
         """Returns those of the connected followers that must have all entries up to ``needed`` now."""

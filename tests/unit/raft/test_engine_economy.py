@@ -126,12 +126,14 @@ def test_there_is_no_economy_with_a_voter_of_an_older_release_and_that_one_reads
     assert not any(node.engine.saves for node in net.nodes.values())
 
 
-def test_a_leader_with_a_slow_disk_sends_before_it_syncs():
+@pytest.mark.parametrize(("slow_syncs", "stored"), [(1, [True]), (10, [False, False])])
+def test_a_leader_sends_before_it_syncs_if_most_syncs_are_slow(slow_syncs: int, stored: list[bool]):
     net = Net()
     leader, (proposer, _) = steady(net)
-    net[leader].engine._economy.synced(0.05)
+    for _ in range(slow_syncs):
+        net[leader].engine._economy.synced(0.05)
     net.propose(proposer, b"one")
-    assert [m.stored for _, m in net[leader].sent if isinstance(m, AppendEntries)] == [False, False]
+    assert [m.stored for _, m in net[leader].sent if isinstance(m, AppendEntries)] == stored
 
 
 def test_an_observer_gets_the_outcome_of_its_proposal_at_once():
