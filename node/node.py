@@ -586,7 +586,9 @@ class Node:
     # --- the log --------------------------------------------------------------------------------------------
 
     def _woken(self, partitions: frozenset[int] | None) -> None:
-        self._pacer.woken(partitions)
+        # Every node is told of every task, so leave those of the others at once.
+        if partitions is None or self.coordinator.owns_any(partitions):
+            self._pacer.woken(partitions)
 
     async def _look_around(self) -> None:
         while True:

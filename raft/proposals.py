@@ -256,5 +256,7 @@ class Proposals:
                     self._resolve(pending, ProposalRefused("no leader was reached in time"))
                 else:
                     self._resolve(pending, Unknown("no answer in time"))
+        if not self._pending:
+            self._deadlines.clear()  # otherwise the timer would fire once for each step in which one was proposed
         if self._deadlines:
             self._arm(min(self._deadlines))

@@ -159,6 +159,9 @@ class Coordinator:
             times.append(state.dependents.next_look_ms())
         return min([time for time in times if time is not None], default=None)
 
+    def owns_any(self, partitions: frozenset[int]) -> bool:
+        return self._state.partitions.owns_any(partitions)
+
     def wants(self, read: m.Read) -> bool:
         """Whether this node has owned the partition without a break since it asked for the read."""
         return self._state.partitions.is_current(read.partition, read.epoch)

@@ -235,6 +235,9 @@ class Partitions:
 
     # --- reading ----------------------------------------------------------------------------------------------
 
+    def owns_any(self, numbers: frozenset[int]) -> bool:
+        return not self._owned.keys().isdisjoint(numbers)
+
     def more(self, numbers: frozenset[int] | None) -> bool:
         """Reads these partitions again, because tasks may have been appended to them; None: all partitions.
 
