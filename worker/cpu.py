@@ -216,6 +216,7 @@ class CpuRunner:
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
+        spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
         cells[1] = job.entry << 32 | SOME_POSITION
@@ -248,6 +249,8 @@ class CpuRunner:
                 tally.add(position, 1, Ended.INVALID, one_line(error))
                 now = clock(boot)
                 continue
+            if spans:
+                span = spans[position]
             self._running = task = CurrentTask(
                 task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
             )

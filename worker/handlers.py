@@ -133,8 +133,9 @@ def _around_async(
     return wrapped
 
 
-def task_fields(work: Work) -> tuple[str, int, int, str, int, int, str, TasksBefore, str]:
-    """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work."""
+def task_fields(work: Work, position: int = 0) -> tuple[str, int, int, str, int, int, str, TasksBefore, str]:
+    """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work, except
+    for ``work.traceparents``."""
     after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
     before = TasksBefore(after, work.failed) if after else NOTHING_BEFORE
     return (
@@ -144,7 +145,7 @@ def task_fields(work: Work) -> tuple[str, int, int, str, int, int, str, TasksBef
         work.queue,
         work.due_ms,
         work.ttr_ms,
-        work.traceparent,
+        work.traceparents[position] if work.traceparents else work.traceparent,
         before,
         work.tracestate,
     )

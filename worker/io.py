@@ -313,7 +313,7 @@ class IoRunner:
             batch.states[position] = State.FAILED
             cells[2 * cell] = 0
             return End(batch, position, now, now, Ended.INVALID, None, one_line(error))
-        return CurrentTask(batch.ids[position], *task_fields(work)), arguments, now
+        return CurrentTask(batch.ids[position], *task_fields(work, position)), arguments, now
 
     def _returned(self, batch: Batch, position: int, cell: int, started_ns: int, value: Any) -> End:
         batch.states[position] = State.FINISHED

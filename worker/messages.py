@@ -139,6 +139,7 @@ class Work(msgspec.Struct, frozen=True):
     key_places: tuple[int, ...] = ()  # of ``after``, as in MixedIds
     runs_apart: bool = False  # whether it goes to those of the lane APART; then it has one task
     tracestate: str = ""
+    traceparents: tuple[str, ...] = ()  # instead of ``traceparent``, if each task has its own
 
 
 TOO_LATE = "it came too late for the limit under which it was claimed"

@@ -379,7 +379,7 @@ class HandlerThreads:
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
         is_check = work.mode is Mode.CHECK
-        bodies = work.bodies
+        bodies, spans = work.bodies, work.traceparents
         handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
@@ -416,6 +416,8 @@ class HandlerThreads:
                     End(batch, position, now, now, done if is_check else Ended.INVALID, None, one_line(error))
                 )
                 continue
+            if spans:
+                span = spans[position]
             task = CurrentTask(
                 ids[position], handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
             )

@@ -189,7 +189,7 @@ class Dispatcher:
                 self._lanes.left(closing.piece)
             late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
             if closing.result is not Result.RELEASED:
-                ended.append(closing.for_history(self._settings.node, late))
+                ended += closing.for_history(self._settings.node, late)
             for piece, span in parts:
                 self._closed_as(piece, closing, span)
         if ended:

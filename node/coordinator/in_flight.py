@@ -136,6 +136,8 @@ class Working:
             part.turn = None
             number = next(self._numbers)
             work = msgspec.structs.replace(whole, number=number, ids=part.ids, bodies=part.bodies)
+            if whole.traceparents:
+                work = msgspec.structs.replace(work, traceparents=whole.traceparents[at : at + part.count])
             self._running[number] = _Running(part, work, session, wall_ms, now_ms, part.count)
             is_first = part.ready_ms and work.attempt == 1
             yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None)

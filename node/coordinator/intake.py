@@ -159,6 +159,8 @@ class Intake:
         queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
+        if piece.batch.traceparent and not info.takes:
+            return False  # workers in other languages know only one trace for all tasks of a Work
         return not (self._lanes.is_slow(handler) or self._gate.is_limited(queue, handler))
 
     def _sort(self, piece: TaskSlice) -> None:

@@ -1,9 +1,9 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
 
 Each single submit is a row of the log, with a header of its own. Rows of one read are joined if they differ only
-in id, key, body, and in when and by whom they were submitted. The ledger, the work journal and the history pay for
-each run of ids. Each program counts its ids up, so a joined slice has its tasks in the order of their ids. Keyed
-tasks stay in the order of the log.
+in id, key, body, ``traceparent``, and in when and by whom they were submitted. The ledger, the work journal and
+the history pay for each run of ids. Each program counts its ids up, so a joined slice has its tasks in the order of
+their ids. Keyed tasks stay in the order of the log.
 
 Nobody must see that tasks were joined:
 
@@ -32,7 +32,7 @@ JOINED_TASKS_MAX = 1024
 HEAVY_BYTES_MAX = 1 << 20
 """Of the bodies of a joined slice, as of a row of the log: one message to a worker may carry all of them."""
 
-_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "traceparent", "tracestate")
+_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate")
 
 
 class _Group(msgspec.Struct):
@@ -69,7 +69,7 @@ def join(
             found.append(piece)
             continue
         seen.add(task_id)
-        alike = _options_of(batch), not ids.keys, not piece.weight
+        alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent
         group = groups.get(alike)
         if (
             group is None

@@ -6,7 +6,9 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from oncekeeper.dedup.ids import Ids, key_places
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, ids_of, key_places
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
@@ -54,14 +56,14 @@ class Closing:
         results = self.results[at : at + count] if self.results is not None else None
         return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
 
-    def for_history(self, node: str, late: bool) -> Attempt:
-        """Returns the attempt for the history. ``late``: the ledger refused the settlement."""
+    def for_history(self, node: str, late: bool) -> list[Attempt]:
+        """Returns the rows for the history. ``late``: the ledger refused the settlement."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None
         if self.error and ending in (Ending.RETRY, Ending.DEAD, Ending.DOUBT):
             cause = self.cause or cause_of_text(self.error)
-        return Attempt(
+        whole = Attempt(
             ids=self.piece.ids,
             queue=batch.queue,
             handler=batch.handler,
@@ -78,6 +80,18 @@ class Closing:
             traceparent=batch.traceparent,
             cause=cause,
         )
+        if not (traceparents := self.piece.traceparents):
+            return [whole]
+        # A row has room for one trace.
+        return [
+            msgspec.structs.replace(
+                whole,
+                ids=ids_of((task_id,)),
+                results=self.results and self.results[at : at + 1],
+                traceparent=parent,
+            )
+            for at, (task_id, parent) in enumerate(zip(whole.ids, traceparents, strict=True))
+        ]
 
 
 _ENDINGS = {
@@ -187,6 +201,7 @@ def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
 
 def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> Work:
     """Returns the Work that a worker gets for a piece."""
+    traceparents = piece.traceparents
     return Work(
         number=number,
         mode=mode,
@@ -196,7 +211,8 @@ def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: in
         attempt=attempt,
         ttr_ms=piece.batch.ttr_ms or info.ttr_ms,
         bodies=piece.bodies,
-        traceparent=piece.batch.traceparent,
+        traceparent="" if traceparents else piece.batch.traceparent,
+        traceparents=traceparents,
         tracestate=piece.batch.tracestate,
         due_ms=piece.batch.due_ms,
         queue=piece.batch.queue,

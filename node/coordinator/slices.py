@@ -132,6 +132,11 @@ class TaskSlice(msgspec.Struct, eq=False):
         """The offset behind the highest one."""
         return self.offset + self.count
 
+    @property
+    def traceparents(self) -> tuple[str, ...]:
+        """The ``traceparent`` of each task, if they do not share that of ``batch``."""
+        return ()
+
     def places(self) -> Sequence[tuple[int, int]]:
         """Returns the offsets as runs: (first, count)."""
         return ((self.offset, self.count),)
@@ -210,6 +215,10 @@ class JoinedSlice(TaskSlice, kw_only=True):
     @property
     def end(self) -> int:
         return max(self.offsets) + 1
+
+    @property
+    def traceparents(self) -> tuple[str, ...]:
+        return tuple([member.batch.traceparent for member in self.members]) if self.batch.traceparent else ()
 
     def places(self) -> Sequence[tuple[int, int]]:
         offsets = self.offsets

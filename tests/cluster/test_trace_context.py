@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper import Handle
+from oncekeeper.dedup.ids import ids_of, keyed_id
+from oncekeeper.message.envelope import TaskBatch
 from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
@@ -33,3 +36,23 @@ def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Pat
             for state in (STATE, "")
         ]
         assert [each.result(timeout=120) for each, _ in handles] == [[PARENT, state] for _, state in handles]
+
+
+def test_each_of_the_single_submits_that_a_node_joins_keeps_its_own_parent(tmp_path: Path) -> None:
+    with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app") as cluster:
+        cluster.start()
+        cluster.wait_up()
+        parents = {keyed_id("default", str(n)): f"00-{n:032x}-{n:016x}-01" for n in range(1, 121)}
+        rows = [
+            TaskBatch(
+                handler="seeing." + ("threads", "async", "cpu")[at % 3],
+                ids=ids_of([task_id]),
+                bodies=(b'{"deed": "sees_its_trace"}',),
+                traceparent=parent,
+                tracestate=STATE,
+            )
+            for at, (task_id, parent) in enumerate(parents.items())
+        ]
+        cluster.open_log().append_to([(0, row) for row in rows])
+        seen = {task_id: Handle(cluster.client, task_id).result(timeout=120) for task_id in parents}
+        assert seen == {task_id: [parent, STATE] for task_id, parent in parents.items()}

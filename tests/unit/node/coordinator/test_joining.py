@@ -42,6 +42,10 @@ def single(task: int | str, name: str = "send", **options: Any) -> TaskBatch:
     )
 
 
+def trace_of(number: int) -> str:
+    return f"00-{number:032x}-{number:016x}-01"
+
+
 def read(rows: Sequence[TaskBatch], stored_ms: Sequence[int] = ()) -> list[TaskSlice]:
     pieces, offset = [], 0
     for row, ready_ms in zip(rows, stored_ms or [NOW_MS] * len(rows), strict=True):
@@ -77,6 +81,7 @@ def test_the_tasks_of_programs_that_take_turns_become_a_run_for_each_program() -
         single(2, ttr_ms=5),
         single(2, attempt=2),
         single(2, due_ms=5),
+        single(2, traceparent=trace_of(2)),
         single(2, after=Ids(((9, 1),))),
         single(1),
         TaskBatch(handler="send", ids=Ids(((8, 2),)), bodies=(b"{}", b"{}")),
@@ -200,6 +205,29 @@ def test_joined_tasks_expire_one_by_one_if_new_code_gives_their_handler_an_expir
     world.propose((PutQueue("default", False, "test"),))
     node.feed(m.Tick())
     assert run_all(node, {}) == [21, 22, 23]
+
+
+@pytest.mark.parametrize(("takes", "runs"), [("a digest, which only Python's workers tell", 3), ("", 9)])
+def test_workers_and_the_history_get_the_trace_of_each_task(takes: str, runs: int) -> None:
+    rows = [single(number, traceparent=trace_of(number)) for number in INTERLEAVED]
+    node = world_with(rows, handlers={"send": msgspec.structs.replace(handler("send"), takes=takes)}).start(
+        "n1"
+    )
+    assert [len(ids.runs) for ids in claimed(node)] == [runs]
+    node.answer_all()
+    traces = {number: trace_of(number) for number in INTERLEAVED}
+    told = {}
+    for work, _ in node.works:
+        told |= zip(work.ids, work.traceparents or [work.traceparent], strict=True)
+        results = tuple(b"%d" % number for number in work.ids)
+        node.feed(
+            m.Reported((Report(work.number, (Part(0, len(results), Ended.DONE, results),), 1, 1, 100, 1),))
+        )
+    assert told == traces
+    node.answer_all()
+    assert {each.ids: (each.traceparent, each.results) for each in node.attempts} == {
+        ids_of([number]): (trace, (b"%d" % number,)) for number, trace in traces.items()
+    }
 
 
 def test_the_position_stops_at_a_task_that_still_runs() -> None:
