@@ -126,32 +126,40 @@ class RunMap(Generic[V]):
         # the first and the last one that lie outside of it.
         low = bisect_left(self._ends, start)
         high = bisect_right(self._starts, end)
+        if low >= high:  # it has no neighbour, as most runs of single submits
+            self._starts.insert(low, start)
+            self._ends.insert(low, end)
+            self._values.insert(low, value)
+            return
         starts, ends, values = [start], [end], [value]
-        if low < high:
-            for at in range(low, high):
-                self._range_ids -= max(0, min(end, self._ends[at]) - max(start, self._starts[at]))
-            first_start, first_value = self._starts[low], self._values[low]
-            last_end, last_value = self._ends[high - 1], self._values[high - 1]
-            if first_start < start:
-                if first_value == value:
-                    starts[0] = first_start
-                else:
-                    starts.insert(0, first_start)
-                    ends.insert(0, start)
-                    values.insert(0, first_value)
-            if last_end > end:
-                if last_value == value:
-                    ends[-1] = last_end
-                else:
-                    starts.append(end)
-                    ends.append(last_end)
-                    values.append(last_value)
+        for at in range(low, high):
+            self._range_ids -= max(0, min(end, self._ends[at]) - max(start, self._starts[at]))
+        first_start, first_value = self._starts[low], self._values[low]
+        last_end, last_value = self._ends[high - 1], self._values[high - 1]
+        if first_start < start:
+            if first_value == value:
+                starts[0] = first_start
+            else:
+                starts.insert(0, first_start)
+                ends.insert(0, start)
+                values.insert(0, first_value)
+        if last_end > end:
+            if last_value == value:
+                ends[-1] = last_end
+            else:
+                starts.append(end)
+                ends.append(last_end)
+                values.append(last_value)
         self._splice(low, high, starts, ends, values)
 
     def _cut_run(self, start: int, end: int) -> None:
         low = bisect_right(self._ends, start)
         high = bisect_left(self._starts, end)
         if low >= high:
+            return
+        if self._starts[low] == start and self._ends[low] == end:  # the usual case: exactly one run goes
+            self._range_ids -= end - start
+            del self._starts[low], self._ends[low], self._values[low]
             return
         for at in range(low, high):
             self._range_ids -= min(end, self._ends[at]) - max(start, self._starts[at])

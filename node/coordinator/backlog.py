@@ -32,7 +32,7 @@ from oncekeeper.node.coordinator.left_tasks import LeftLine
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import LineName, TaskSlice
+from oncekeeper.node.coordinator.slices import LineName, TaskSlice, is_delayed
 
 SLOW_PART = 16
 """A slow line gets this part of the free room."""
@@ -130,7 +130,8 @@ class Backlog:
         """Yields those of the tasks that were just read for which there is room, and leaves the others in the
         log."""
         for piece in pieces if self._partitions.queues else self._admitted(partition, pieces):
-            self._bodies.add(piece)
+            if piece.weight:
+                self._bodies.add(piece)
             yield piece
 
     def _admitted(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
@@ -147,12 +148,14 @@ class Backlog:
                 room = 0 if line in left else max(0, share - waiting)
             if piece.weight and not self._bodies.takes(line, partition):
                 room = 0
-            count = min(room, piece.count)
-            rooms[line] = room - count
-            if count < piece.count:
-                self._partitions.leave(piece.part(count, piece.count - count))
-            if count:
-                yield piece.part(0, count)
+            if room >= piece.count:
+                rooms[line] = room - piece.count
+                yield piece
+                continue
+            rooms[line] = 0
+            self._partitions.leave(piece.part(room, piece.count - room))
+            if room:
+                yield piece.part(0, room)
 
     def admit_again(
         self, line: LineName, partition: int, pieces: Iterable[TaskSlice], end: int
@@ -238,4 +241,4 @@ class Backlog:
 
 def _may_stay(piece: TaskSlice) -> bool:
     """Whether tasks may be left in the log. Delayed ones may not: they must be found in the store."""
-    return bool(piece.batch.handler) and not piece.is_delayed
+    return bool(piece.batch.handler) and not is_delayed(piece.batch)

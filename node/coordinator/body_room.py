@@ -27,8 +27,9 @@ PIECES_PER_MS = 100
 
 def weight_of(batch: TaskBatch) -> int:
     """Returns the bytes of a heavy batch, and 0 for a light one."""
-    size = sum(map(len, batch.bodies))
-    return size if size > LIGHT_BYTES * len(batch.bodies) else 0
+    bodies = batch.bodies
+    size = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
+    return size if size > LIGHT_BYTES * len(bodies) else 0
 
 
 class BodyRoom:

@@ -48,8 +48,15 @@ class Claimer:
         self._next_claim_ms = 0
 
     def propose(self) -> None:
-        while self._may_propose and self._propose():
+        while self._may_propose and self._has_business and self._propose():
             pass
+
+    @property
+    def _has_business(self) -> bool:
+        """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
+        if self._lanes.counts or self._closings or self._learned:
+            return True
+        return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
     def looks_ms(self) -> Iterator[int | None]:
         """Yields when something may have changed that it could propose."""
@@ -132,6 +139,8 @@ class Claimer:
         claims: dict[tuple[int, Scopes, bool], Claiming] = {}
         expired: dict[bool, list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
+        if not self._lanes.counts:
+            return [], []
         for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms):
             if self._has_expired(piece):
                 expired.setdefault(is_keyed(piece), []).append(piece)

@@ -204,7 +204,7 @@ class Delays:
     def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
         """Fetches the rows again that lines want back. ``wanted`` does not count those that are on their way, so
         these must arrive first."""
-        if not self._wanted:
+        if self.left.tasks and not self._wanted:
             for row in self.left.take(wanted):
                 self._wanted.add(row)
                 self._due_queue.again(row, row.offset, row.count)
@@ -314,7 +314,8 @@ class Delays:
     def look(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
         """Yields what to write, and if ``is_open`` what to fetch because it is due,
         for about ``room`` tasks at most."""
-        yield from self._writes()
+        if self._to_defer or self._to_move:
+            yield from self._writes()
         self._is_open = is_open
         if not is_open:
             return
@@ -328,7 +329,8 @@ class Delays:
             given_up += self._due_queue.reload(self._to_reload.pop())
         if self._to_look and not self._looking:
             yield self._look_up()
-        self._due_queue.resumed(self._dependents.due.take())
+        if self._dependents.due:
+            self._due_queue.resumed(self._dependents.due.take())
         # One fetch at a time, so that the event loop can do other work between two of them.
         for effect in self._due_queue.look(wall_ms, 0 if self._fetching else room):
             if isinstance(effect, FetchDue):

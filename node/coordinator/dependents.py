@@ -171,6 +171,10 @@ class Dependents:
         by = f"the failure of task {id_text(failed)}"
         self._cancels.setdefault((by, is_keyed(piece)), []).append(piece)
 
+    @property
+    def has_cancels(self) -> bool:
+        return bool(self._cancels)
+
     def take_cancels(self) -> list[tuple[str, list[TaskSlice]]]:
         """Returns what to cancel, each time with the reason. Keyed ids are apart from others."""
         cancels, self._cancels = self._cancels, {}

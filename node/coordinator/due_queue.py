@@ -232,9 +232,9 @@ class DueQueue:
             self._is_due(row, row.then == ENQUEUE)
         effects: list[Effect] = []
         s = self._settings
-        if run := self._take(False, wall_ms, min(room, s.fetch_max), s.fetch_rows_max):
+        if self._due[False] and (run := self._take(False, wall_ms, min(room, s.fetch_max), s.fetch_rows_max)):
             effects.append(FetchDue(run))
-        if enqueue := self._take(True, wall_ms, s.fetch_max, s.fetch_max):
+        if self._due[True] and (enqueue := self._take(True, wall_ms, s.fetch_max, s.fetch_max)):
             effects.append(EnqueueDue(enqueue))
         effects.extend(self._loads(wall_ms))
         return effects

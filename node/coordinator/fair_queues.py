@@ -63,6 +63,9 @@ class LineCounts:
     def __iter__(self) -> Iterator[LineName]:
         return iter(self._counts)
 
+    def __bool__(self) -> bool:
+        return bool(self._counts)
+
     def add(self, piece: TaskSlice, count: int) -> None:
         name = piece.batch.queue, piece.batch.handler
         counts = self._counts.get(name)
@@ -83,10 +86,14 @@ class LineCounts:
 
 class FairQueues:
     def __init__(self, counts: LineCounts | None = None) -> None:
-        self._counts = counts or LineCounts()
+        self._counts = LineCounts() if counts is None else counts
         self._queues: dict[str, _Queue] = {}
         self._served = 0.0  # the start of the queue that was served last
         self._numbers = itertools.count()
+
+    def __bool__(self) -> bool:
+        """False if no task waits. A queue that has just become empty may still count."""
+        return bool(self._queues)
 
     def push(
         self, piece: TaskSlice, handler: str, now_ms: int, priority: int = 0, since_ms: int | None = None
@@ -162,7 +169,7 @@ class FairQueues:
 
     def tasks(self, but: Container[str] = ()) -> int:
         """How many tasks wait, without those of the queues ``but``."""
-        return sum(queue.tasks for queue in self._queues.values() if queue.name not in but)
+        return sum([queue.tasks for queue in self._queues.values() if queue.name not in but])
 
     def pieces(self) -> list[TaskSlice]:
         return [

@@ -128,14 +128,15 @@ class Intake:
                 if line is None:
                     self._partitions.passed(event.partition, item)
                 continue
-            if old_ms and isinstance(item, Fetched) and 0 < item.stored_ms < old_ms:
-                self._partitions.is_old(item)
-            batch = batch_of(item)
+            if isinstance(item, Fetched):
+                batch, stored_ms = item.batch, item.stored_ms
+                if 0 < stored_ms < old_ms:
+                    self._partitions.is_old(item)
+            else:
+                batch, stored_ms = batch_of(item), 0
+            piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
             # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
-            since_ms = max(item.stored_ms, batch.due_ms) if isinstance(item, Fetched) else 0
-            piece = TaskSlice(
-                event.partition, event.epoch, item.base, batch, 0, len(batch), ready_ms=since_ms
-            )
+            piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             pieces.append(piece)
         takes_copies = self._partitions.queues and self._state.delays is not None

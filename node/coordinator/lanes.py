@@ -347,7 +347,8 @@ class Lanes:
     def claims(self, paused: frozenset[str], gate: LimitGate, now_ms: int) -> Iterator[TaskSlice]:
         """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once."""
         for lane in self:
-            yield from lane.claims(paused, self._is_rerun, gate, now_ms)
+            if lane.waiting:
+                yield from lane.claims(paused, self._is_rerun, gate, now_ms)
 
     def _is_rerun(self, handler: str) -> bool:
         info = self.handlers.get(handler)
@@ -449,7 +450,7 @@ class Lanes:
         return {name: (waiting[name], running[name]) for name in sorted(waiting | running)}
 
     def ready_tasks(self, but: frozenset[str]) -> int:
-        return sum(lane.waiting.tasks(but) for lane in self)
+        return sum([lane.waiting.tasks(but) for lane in self]) if self.counts else 0
 
     def waiting(self) -> list[TaskSlice]:
         return [piece for lane in self for piece in lane.waiting.pieces()]

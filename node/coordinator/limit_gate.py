@@ -94,6 +94,11 @@ class LimitGate:
         self._undeclared = {scope: PutLimit(scope, limit) for scope, limit in declared.items()}
         self._undeclared |= {scope: PutLimit(scope, None, "code") for scope in gone}
 
+    @property
+    def has_business(self) -> bool:
+        """Whether it has limits to declare, or has asked for a look."""
+        return bool(self._undeclared) or self.look_ms is not None
+
     def declarations(self) -> list[PutLimit]:
         """Returns what to propose now."""
         if not self._undeclared or self._declaring or self._ledger.version < LIMITED_SINCE:

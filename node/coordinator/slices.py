@@ -119,7 +119,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     @property
     def ids(self) -> Ids:
         if self._ids is None:
-            self._ids = self.batch.ids.part(self.at, self.count)
+            is_whole = self.count == len(self.batch.bodies)
+            self._ids = self.batch.ids if is_whole else self.batch.ids.part(self.at, self.count)
         return self._ids
 
     @property
@@ -259,7 +260,9 @@ def is_delayed(batch: TaskBatch) -> bool:
 class Left(list[T]):
     """What one part of the coordinator has left for another."""
 
-    def take(self) -> list[T]:
+    def take(self) -> Sequence[T]:
+        if not self:
+            return ()
         taken = self[:]
         self.clear()
         return taken

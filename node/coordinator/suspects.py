@@ -113,6 +113,8 @@ class Suspects:
         return [doubt.piece for doubt in self._suspects] + [ruling.piece for ruling in self._rulings]
 
     def next_look_ms(self) -> int | None:
+        if not self._suspects:
+            return None
         return min((d.look_ms for d in self._suspects if d.step is _Step.WAITING), default=None)
 
     # --- looking at the evidence ------------------------------------------------------------------------------
@@ -287,6 +289,10 @@ class Suspects:
                 self._suspects = [other for other in self._suspects if other is not doubt]
                 return True
         return False
+
+    @property
+    def has_rulings(self) -> bool:
+        return bool(self._rulings)
 
     def rulings(self) -> Iterator[tuple[Rule, list[TaskSlice]]]:
         """Yields the rulings to propose, in one command for all that say the same."""

@@ -107,6 +107,8 @@ class TimingWheel(Generic[T]):
         It is exact if the next item is due within 64 ms. Otherwise it may be too early by the width of a slot; then
         the caller finds nothing due at that time, and asks again.
         """
+        if not self._due:
+            return None
         while self._behind and self._due.get(self._behind[0][2]) != self._behind[0][0]:
             heapq.heappop(self._behind)
         if self._behind:
@@ -127,7 +129,7 @@ class TimingWheel(Generic[T]):
         if now_ms <= self._at:
             return fired  # the clock has not moved, or was set back
         _checked(now_ms)
-        while (found := self._first_slot()) is not None and found[2] <= now_ms:
+        while self._due and (found := self._first_slot()) is not None and found[2] <= now_ms:
             self._empty(*found, fired)
         self._at = now_ms
         return fired

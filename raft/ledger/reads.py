@@ -252,7 +252,8 @@ class LedgerReads:
         return setting is not None and setting.paused
 
     def paused_queues(self) -> frozenset[str]:
-        return frozenset(name for name, setting in self._state.queues.items() if setting.paused)
+        queues = self._state.queues  # the coordinator asks at each event, and most clusters have none
+        return frozenset([name for name, setting in queues.items() if setting.paused] if queues else ())
 
     @property
     def keys_kept_ms(self) -> int:
