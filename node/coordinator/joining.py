@@ -29,6 +29,8 @@ WINDOW_MS = 50
 AGE_PART = 8
 """Old tasks are also joined if they were stored within this part of their age."""
 JOINED_TASKS_MAX = 1024
+TASK_BYTES_MAX = 8 << 10
+"""Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
 """Of the bodies of a joined slice, as of a row of the log: one message to a worker may carry all of them."""
 
@@ -65,7 +67,8 @@ def join(
             found.append(piece)
             continue
         task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
-        if task_id in seen:
+        if task_id in seen or piece.weight > TASK_BYTES_MAX:
+            seen.add(task_id)
             found.append(piece)
             continue
         seen.add(task_id)

@@ -37,7 +37,7 @@ def test_a_settlement_goes_with_the_next_claim() -> None:
 
 def test_a_settlement_goes_alone_if_no_claim_comes() -> None:
     node = after_a_task(m.EconomyChanged(True))
-    node.world.now_ms += 11
+    node.world.now_ms += 39
     assert node.coordinator.next_look_ms() == node.world.now_ms
     node.feed(m.Tick())
     assert asked(node) == [["Settle"]]

@@ -17,7 +17,7 @@ from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dead_letters import notices
-from oncekeeper.node.coordinator.joining import HEAVY_BYTES_MAX, WINDOW_MS, join
+from oncekeeper.node.coordinator.joining import TASK_BYTES_MAX, WINDOW_MS, join
 from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.worker.messages import Ended, Part, Report, Work
@@ -105,13 +105,13 @@ def test_only_tasks_that_were_stored_at_nearly_the_same_time_change_places() -> 
     assert offsets(read(rows, [old, old + 10_000, old + 10_001])) == [[1, 0], [2]]
 
 
-def test_large_bodies_are_joined_up_to_the_size_of_a_row_and_are_counted() -> None:
-    pieces = read([single(number) for number in (1, 2, 3)])
+@pytest.mark.parametrize(("size", "counts"), [(TASK_BYTES_MAX, [128, 2]), (TASK_BYTES_MAX + 1, [1] * 130)])
+def test_a_slice_has_only_so_many_bytes_and_knows_them(size: int, counts: list[int]) -> None:
+    pieces = read([single(number) for number in range(1, 131)])
     for piece in pieces:
-        piece.weight = HEAVY_BYTES_MAX // 2
+        piece.weight = size
     assert [(each.count, each.weight) for each in joined(pieces)] == [
-        (2, HEAVY_BYTES_MAX),
-        (1, HEAVY_BYTES_MAX // 2),
+        (count, count * size) for count in counts
     ]
 
 
