@@ -54,6 +54,6 @@ def test_a_settlement_does_not_wait_without_economy_or_after_a_failure_or_long_a
     nodes = (
         after_a_task(),
         after_a_task(m.EconomyChanged(True), ended=Ended.RAISED),
-        after_a_task(m.EconomyChanged(True), took_ms=12),
+        after_a_task(m.EconomyChanged(True), took_ms=40),
     )
     assert [asked(node) for node in nodes] == [[["Settle"]]] * 3
