@@ -125,6 +125,7 @@ class Client(TaskQueries, OwnedWrites):
         fork_safety.watch(self)
 
     def _start(self) -> None:
+        self._is_forking = False
         self._log: LogHandle | None = None
         self._committer: Committer | None = None
         if self._plugin is not None:
@@ -151,14 +152,19 @@ class Client(TaskQueries, OwnedWrites):
     def before_fork(self) -> None:
         """See oncekeeper/host/fork_safety.py."""
         self._lock.acquire()
+        self._is_forking = True
         if self._log is not None:
             self._log.close_file()
 
     def after_fork_in_parent(self) -> None:
+        self._is_forking = False
         self._lock.release()
 
     def begin_in_child(self) -> bool:
         has_open_file = self._log is not None and self._log.has_open_file
+        # Not after a fork that Python did not notice: the socket's number may mean another file by now.
+        if self._is_forking and self._committer is not None:
+            self._committer.close_in_child()
         # Keep references to them. Otherwise Python would close them, and so disturb the parent, which still uses
         # them.
         _abandoned.extend((self._log, self._committer, self._http))

@@ -43,7 +43,8 @@ class Handle(Generic[R_co]):
     """One submitted task. ``id`` is its id as a text, as the command line takes it.
 
     ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before. None if that is
-    not known: for tasks of ``submit_many``, for tasks that were submitted elsewhere, and for keys on a Kafka log.
+    not known: for tasks of ``submit_many``, for tasks that were submitted elsewhere, for keys on a Kafka log,
+    and for a key that was stored again because the shared writer gave no answer.
     """
 
     __slots__ = ("_client", "_signature", "task_id", "was_new")

@@ -14,7 +14,8 @@ from pathlib import Path
 from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.delivery.log_handle import LogHandle
-from oncekeeper.errors import OncekeeperError
+from oncekeeper.delivery.writer_protocol import address_of
+from oncekeeper.errors import NoCluster, OncekeeperError
 from oncekeeper.host.systems import signal_at_end_of
 from oncekeeper.log.plugins import plugin_of
 from oncekeeper.node.writer.shared_writer import SharedWriter
@@ -28,9 +29,12 @@ def main(directory: Path, node: int) -> None:
     try:
         cluster = find_cluster(directory)
         assert cluster.log is not None
+        listener = socket.socket(fileno=sys.stdin.fileno())
+        if listener.getsockname() != address_of(directory, cluster.cluster_id).encode():
+            raise NoCluster(f"{directory} has another cluster than when this node started")
         log = LogHandle(plugin_of(cluster.log.url), ClusterWatch(cluster))
         log.use(lambda _: None)  # programs go on by themselves while we open it
-        SharedWriter(socket.socket(fileno=sys.stdin.fileno()), directory, log).run()
+        SharedWriter(listener, directory, log).run()
         log.close()
     except (OncekeeperError, OSError) as error:
         sys.exit(f"the shared writer cannot go on: {error}")

@@ -68,9 +68,12 @@ class SharedWriter:
             self._next_wake = now + WAKE_S
 
     def _requests(self, ready: list[tuple[int, int]]) -> Iterator[Request]:
-        for number, _ in ready:
+        for number, events in ready:
             if (program := self._programs.get(number)) is None:
                 self._accept()
+                continue
+            if events & select.EPOLLHUP:  # it waits no longer, and has stored its tasks by itself or given up
+                self._drop(program)
                 continue
             try:
                 submits = protocol.decode_request(program.recv(protocol.PACKET_BYTES_MAX))

@@ -6,16 +6,23 @@ such as Ctrl-C, concerns only its own submit.
 
 If the program has company, the commit is left to the shared writer. If that does not store a submit, for whatever
 reason, the program stores it by itself. That is safe also if the writer has stored it: the ids are the same.
+
+A signal handler or TimeIsUp may interrupt a caller wherever a function begins, or a built-in one has returned. So
+callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would stay locked.
 """
 
 from __future__ import annotations
 
+import atexit
+import os
 import threading
 import time
+import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
+from copy import copy
 from typing import TYPE_CHECKING, Final
 
 from oncekeeper.delivery.log_handle import LogHandle
@@ -37,6 +44,7 @@ BUSY_COMMITS: Final = 50
 """With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
 made so many commits in one second."""
 IDLE_S: Final = 2.0
+_LOOK_S: Final = 1.0  # a thread in the line looks so often whether it is in a forked child
 
 
 class _Waiting:
@@ -60,8 +68,10 @@ class Committer:
         self._log = log
         self._writer = writer
         self._line: deque[_Waiting] = deque()
-        self._has_line = threading.Condition()
-        self._has_thread = False
+        self._bell = threading.Lock()  # released to wake the line's thread
+        self._serving = threading.Lock()  # the line's thread holds it
+        self._finishes_at_exit = False
+        self._pid = os.getpid()
         self._second = self._commits = 0
 
     def store(self, batches: Batches) -> Outcome:
@@ -71,13 +81,15 @@ class Committer:
             if lock.acquire(blocking=not is_small):
                 return self._commit([batches])[0] if is_small else self._by_itself([batches])[0]
         finally:
-            with suppress(RuntimeError):  # another thread has it
+            try:  # noqa: SIM105 - ``suppress`` is a call
                 lock.release()
+            except RuntimeError:  # another thread has it
+                pass
         waiting = _Waiting(batches)
-        if not self._line_up(waiting):
-            with lock:
-                return self._commit([batches])[0]
-        waiting.stored.acquire()
+        self._line_up(waiting)
+        while not waiting.stored.acquire(timeout=_LOOK_S):
+            if os.getpid() != self._pid:
+                return UnknownAppend("a signal handler has forked, and the parent goes on with this submit")
         return waiting.outcome
 
     async def store_async(self, batches: Batches) -> Outcome:
@@ -86,7 +98,8 @@ class Committer:
 
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         waiting = _Waiting(batches, future)
-        if waiting.size <= SHARED_BYTES_MAX and self._line_up(waiting):
+        if waiting.size <= SHARED_BYTES_MAX:
+            self._line_up(waiting)
             return await future
         return await asyncio.to_thread(self.store, batches)
 
@@ -95,33 +108,48 @@ class Committer:
             if self._writer is not None:
                 self._writer.close()
 
+    def close_in_child(self) -> None:
+        """Otherwise a child could take an answer that is meant for its parent, or cause a second one."""
+        if self._writer is not None:
+            self._writer.close()
+
     # --- the line ---------------------------------------------------------------------------------------------
 
-    def _line_up(self, waiting: _Waiting) -> bool:
-        with self._has_line:
-            if not self._has_thread:
-                thread = threading.Thread(target=self._serve_line, name="oncekeeper-submits", daemon=True)
-                try:
-                    Context().run(thread.start)  # it is no part of the handler or request that needs it first
-                except RuntimeError:  # the interpreter is shutting down, or may have no more threads
-                    return False
-                self._has_thread = True
-            self._line.append(waiting)
-            self._has_line.notify()
-        return True
+    def _line_up(self, waiting: _Waiting) -> None:
+        self._line.append(waiting)
+        if self._bell.locked():
+            with suppress(RuntimeError):  # another thread was quicker
+                self._bell.release()
+        if self._serving.locked():
+            return
+        if not self._finishes_at_exit:
+            atexit.register(_finish, weakref.ref(self))
+            self._finishes_at_exit = True
+        thread = threading.Thread(target=self._serve_line, name="oncekeeper-submits", daemon=True)
+        try:
+            Context().run(thread.start)  # it is no part of the handler or request that needs it first
+        except RuntimeError:  # the interpreter is shutting down, or may have no more threads
+            self._store_line()
 
     def _serve_line(self) -> None:
-        while True:
-            with self._has_line:
-                if not self._has_line.wait_for(self._line.__len__, IDLE_S):
-                    self._has_thread = False
-                    return
+        # Look at the line again after the release: a caller may have lined up just before, and started no thread.
+        while self._line and self._serving.acquire(blocking=False):
+            try:
+                self._store_line()
+                while self._bell.acquire(timeout=IDLE_S):
+                    self._store_line()
+            finally:
+                self._serving.release()
+
+    def _store_line(self) -> None:
+        while self._line:
             with self._log.lock:
-                group = self._take_group()
+                if not (group := self._take_group()):
+                    return
                 try:
                     outcomes = self._commit([each.batches for each in group])
                 except Exception as error:  # noqa: BLE001 - the callers raise it, and would else wait for ever
-                    outcomes = [error] * len(group)
+                    outcomes = [error, *(copy(error) for _ in group[1:])]
             _tell(group, outcomes)
 
     def _take_group(self) -> list[_Waiting]:
@@ -141,12 +169,7 @@ class Committer:
             if writer is not None and (len(submits) > 1 or self._has_company()):
                 writer.want()
             return outcomes
-        answers = writer.store(submits)
-        outcomes = list(answers)
-        if left := [at for at, answer in enumerate(answers) if answer in (NOT_STORED, MAYBE_STORED)]:
-            for at, outcome in zip(left, self._by_itself([submits[at] for at in left]), strict=True):
-                outcomes[at] = outcome if answers[at] == NOT_STORED else _after_unknown(outcome)
-        return outcomes
+        return after_answer(submits, writer.store(submits), self._by_itself)
 
     def _by_itself(self, submits: Sequence[Batches]) -> list[Outcome]:
         outcomes, grown = self._log.commit(submits)
@@ -171,6 +194,32 @@ def _size_of(batches: Batches) -> int:
             break
         size += sum(map(len, batch.bodies))
     return size
+
+
+def _finish(reference: weakref.ref[Committer]) -> None:
+    """Stores the rest of the line when the program ends. It has the submits of coroutines that were cancelled."""
+    committer = reference()
+    if (
+        committer is not None
+        and committer._pid == os.getpid()
+        and (committer._line or committer._serving.locked())
+    ):
+        with committer._log.lock:  # also waits for a commit that has begun
+            committer._store_line()
+
+
+def after_answer(
+    submits: Sequence[Batches],
+    answers: Sequence[int | None],
+    by_itself: Callable[[Sequence[Batches]], list[Outcome]],
+) -> list[Outcome]:
+    """Returns the outcomes of submits that the shared writer was given. Calls ``by_itself`` for those that it has
+    not confirmed. The simulator runs this, too."""
+    outcomes: list[Outcome] = list(answers)
+    if left := [at for at, answer in enumerate(answers) if answer in (NOT_STORED, MAYBE_STORED)]:
+        for at, outcome in zip(left, by_itself([submits[at] for at in left]), strict=True):
+            outcomes[at] = outcome if answers[at] == NOT_STORED else _after_unknown(outcome)
+    return outcomes
 
 
 def _after_unknown(outcome: Outcome) -> Outcome:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
+from copy import copy
 from typing import TypeVar
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
@@ -23,9 +24,8 @@ class LogHandle:
 
     def __init__(self, plugin: LogPlugin, watch: ClusterWatch) -> None:
         self.is_file = plugin.is_of_one_machine
-        self.lock = (
-            threading.RLock()
-        )  # reentrant, because a signal handler may fork while its thread holds it
+        # Reentrant, because a signal handler may fork while its thread holds it.
+        self.lock = threading.RLock()
         self._plugin = plugin
         self._watch = watch
         self._log: TaskLog | None = None
@@ -59,11 +59,11 @@ class LogHandle:
                 self._place = place
             if self._log is None:
                 self._log = self._open()
-            self._is_in_use = True
+            was_in_use, self._is_in_use = self._is_in_use, True
             try:
                 return act(self._log)
             finally:
-                self._is_in_use = False
+                self._is_in_use = was_in_use
 
     def _open(self) -> TaskLog:
         assert self._place is not None
@@ -77,9 +77,15 @@ class LogHandle:
     def commit(self, submits: Sequence[Batches]) -> tuple[list[Outcome], set[int]]:
         """Does ``store_together``. If the log cannot be opened, that is the outcome of each submit."""
         try:
-            return self.use(lambda log: store_together(log, submits))
+            with self.lock:
+                if self._is_in_use:  # a second transaction on the same connection would roll back the first
+                    raise SubmitFailed(
+                        "nothing was stored: this thread is using the task log already. A signal handler that "
+                        "has interrupted a submit must leave its own submit to another thread"
+                    )
+                return self.use(lambda log: store_together(log, submits))
         except (LogUnusable, SubmitFailed) as error:
-            return [error] * len(submits), set()
+            return [error, *(copy(error) for _ in submits[1:])], set()  # callers write into their errors
 
     def wake(self, partitions: Collection[int] = ()) -> None:
         """Tells the nodes of this machine of new tasks in these partitions (in any, if none are named)."""

@@ -6,9 +6,11 @@ goes on by itself until the writer has greeted it. It stops using the writer whe
 
 from __future__ import annotations
 
+import _socket
 import socket
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +35,9 @@ class WriterLink:
     def __init__(self, directory: Path, cluster_id: str) -> None:
         self._directory = directory
         self._cluster_id = cluster_id
-        self._socket: socket.socket | None = None
+        # Not ``socket.socket``: gevent replaces that by one which only the thread that has made it may use.
+        self._socket: _socket.socket | None = None
+        self._asking: _socket.socket | None = None  # the socket of the last request
         self._is_greeted = False
         self._alone = ALONE_MAX
         self._connect_at = 0.0
@@ -51,16 +55,19 @@ class WriterLink:
         if self._socket is not None or time.monotonic() < self._connect_at:
             return
         self._is_greeted = False
-        try:
-            self._socket = protocol.new_socket()
-            self._socket.setblocking(False)
-            self._socket.connect(protocol.address_of(self._directory, self._cluster_id))
-            if not protocol.is_trusted(self._socket, self._directory):
-                self.close()
-        except OSError:
-            self.close()
+        self._connect_at = time.monotonic() + PAUSE_S
+        with suppress(OSError), ExitStack() as failing:
+            connection = _socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            failing.callback(connection.close)
+            connection.setblocking(False)
+            connection.connect(protocol.address_of(self._directory, self._cluster_id))
+            if protocol.is_trusted(connection, self._directory):
+                failing.pop_all()
+                self._socket = (
+                    connection  # only now, so that an interrupt leaves no socket that was not checked
+                )
 
-    def _take_greeting(self, connection: socket.socket) -> bool:
+    def _take_greeting(self, connection: _socket.socket) -> bool:
         try:
             self._is_greeted = connection.recv(_ANSWER_BYTES) == protocol.GREETING
         except BlockingIOError:
@@ -82,7 +89,8 @@ class WriterLink:
         if len(request) > protocol.PACKET_BYTES_MAX or self._socket is None:
             return [NOT_STORED] * len(submits)
         # We keep the socket only if the answer comes. Else, as after Ctrl-C, the next request would get it.
-        connection, self._socket, outcome = self._socket, None, NOT_STORED
+        connection = self._asking = self._socket
+        self._socket, outcome = None, NOT_STORED
         try:
             connection.send(request, socket.MSG_NOSIGNAL)
             outcome = MAYBE_STORED
@@ -90,7 +98,7 @@ class WriterLink:
         except BaseException as error:
             connection.close()
             self._connect_at = time.monotonic() + PAUSE_S
-            if not isinstance(error, OSError | msgspec.DecodeError):
+            if not isinstance(error, OSError | msgspec.DecodeError) or _is_of_signal_handler(error):
                 raise
             return [outcome] * len(submits)
         self._socket, self._is_greeted = connection, True
@@ -98,7 +106,14 @@ class WriterLink:
         return answer.known
 
     def close(self) -> None:
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        sockets, self._socket, self._asking = (self._socket, self._asking), None, None
+        for each in sockets:
+            if each is not None:
+                each.close()
         self._connect_at = time.monotonic() + PAUSE_S
+
+
+def _is_of_signal_handler(error: BaseException) -> bool:
+    """Whether Python code has raised the error, as a handler of SIGALRM may raise TimeoutError. The socket is
+    written in C, so its own errors have only their caller in the traceback."""
+    return error.__traceback__ is not None and error.__traceback__.tb_next is not None

@@ -12,6 +12,7 @@ Each message is one packet. A program has at most one request without an answer.
 
 from __future__ import annotations
 
+import _socket
 import hashlib
 import os
 import socket
@@ -65,7 +66,7 @@ def address_of(directory: Path, cluster_id: str) -> str:
     return f"\0oncekeeper-writer-{hashlib.blake2b(names, digest_size=16).hexdigest()}"
 
 
-def is_trusted(connection: socket.socket, directory: Path) -> bool:
+def is_trusted(connection: _socket.socket, directory: Path) -> bool:
     """Whether the other side runs as our user, as the owner of the cluster's directory, or as root. Raises
     OSError."""
     _, user, _ = _CREDENTIALS.unpack(

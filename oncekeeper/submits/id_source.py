@@ -36,7 +36,8 @@ class IdSource:
         self._fetch = fetch
         self._monotonic = monotonic
         self._random_bytes = random_bytes
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._is_taking = False
         self._runs: list[tuple[int, int]] = []  # in the order in which they are given out
         self._size = RANGE_IDS_MIN // _GROWTH
         self._pause_until = float("-inf")
@@ -45,41 +46,45 @@ class IdSource:
     def take(self, count: int) -> Ids:
         """Returns ``count`` new ids: either all from ranges, or all random keys."""
         with self._lock:
+            if self._is_taking:  # a signal handler has interrupted this thread's own call
+                return self._random(count)
             if self._runs and 0 < count < self._runs[0][1] - self._size // 2:  # as for most single submits
                 start, length = self._runs[0]
                 self._runs[0] = (start + count, length - count)
                 return Ids(((start, count),))
-            while self._left < count:
-                if self._ahead is not None:
-                    self._ahead.join()
-                    self._ahead = None
-                elif self._monotonic() < self._pause_until:
-                    return self._random(count)
-                else:
-                    self._grow(count - self._left)
-                    self._ask()
-            ids = self._pop(count)
-            is_asking = self._ahead is not None and self._ahead.is_alive()
-            is_paused = self._monotonic() < self._pause_until
-            if (
-                not is_asking
-                and not is_paused
-                and self._left < self._size // 2
-                and self._size > RANGE_IDS_MIN
-            ):
-                # Ask for the next range before this one is used up.
-                self._grow(0)
-                ahead = threading.Thread(target=self._ask, name="oncekeeper-ids", daemon=True)
-                # An interpreter that is shutting down starts no threads. The next submit then asks for ids itself.
-                with suppress(RuntimeError):
-                    ahead.start()
-                    self._ahead = ahead
-            return ids
+            self._is_taking = True
+            try:
+                return self._take_and_ask(count)
+            finally:
+                self._is_taking = False
+
+    def _take_and_ask(self, count: int) -> Ids:
+        while self._left < count:
+            if self._ahead is not None:
+                self._ahead.join()
+                self._ahead = None
+            elif self._monotonic() < self._pause_until:
+                return self._random(count)
+            else:
+                self._grow(count - self._left)
+                self._ask()
+        ids = self._pop(count)
+        is_asking = self._ahead is not None and self._ahead.is_alive()
+        is_paused = self._monotonic() < self._pause_until
+        if not is_asking and not is_paused and self._left < self._size // 2 and self._size > RANGE_IDS_MIN:
+            # Ask for the next range before this one is used up.
+            self._grow(0)
+            ahead = threading.Thread(target=self._ask, name="oncekeeper-ids", daemon=True)
+            # An interpreter that is shutting down starts no threads. The next submit then asks for ids itself.
+            with suppress(RuntimeError):
+                ahead.start()
+                self._ahead = ahead
+        return ids
 
     @property
     def has_one(self) -> bool:
         """Whether ``take(1)`` would return without waiting for a node."""
-        return not self._lock.locked() and (bool(self._runs) or self._is_paused)
+        return not self._is_taking and (bool(self._runs) or self._is_paused)
 
     @property
     def _is_paused(self) -> bool:

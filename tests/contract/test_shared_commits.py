@@ -5,18 +5,16 @@ import os
 import shutil
 import signal
 import sqlite3
-import subprocess
-import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from unittest import mock
 
 import msgspec
 import pytest
 
-from oncekeeper import App, InvalidTask, KeyConflict, SubmitFailed, UnknownSubmit
+from oncekeeper import InvalidTask, KeyConflict, SubmitFailed, UnknownSubmit
 from oncekeeper.dedup.ids import as_named
 from oncekeeper.delivery import committer, writer_link
 from oncekeeper.delivery import writer_protocol as protocol
@@ -25,84 +23,12 @@ from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.writer import starter
-from tests.support.log_cluster import CLUSTER_ID, data_directory, working
-from tests.support.log_suite import everything, run
+from tests.support.log_cluster import CLUSTER_ID
+from tests.support.log_suite import run
 from tests.support.real_cluster import eventually
+from tests.support.shared_commits import Shop, listening, own_writes, played_writer, shop, writer
 
-
-class Shop:
-    def __init__(self, directory):
-        self.directory = directory
-        self.app = App("shop", cluster=str(directory))
-
-        @self.app.task
-        def charge(order: int, tags: frozenset[str] = frozenset(), note: str = "") -> None: ...
-
-        self.charge = charge
-        self.client = self.app.client
-        self.link = self.client._committer._writer
-
-    def use_writer(self):
-        eventually("the greeting", lambda: self.link.want() or self.link.is_ready)
-
-    def rows(self):
-        with closing(open_log(self.directory)) as log:
-            return [row.batch for rows in everything(log).values() for row in rows]
-
-    def orders(self):
-        return Counter(msgspec.json.decode(body)["order"] for row in self.rows() for body in row.bodies)
-
-
-@pytest.fixture
-def shop(tmp_path, start, monkeypatch):
-    monkeypatch.setattr(writer_link, "ANSWER_S", 120.0)  # a busy machine must not look like a stopped writer
-    made = Shop(data_directory(tmp_path / "d", [start(working).address]))
-    made.client._ids._runs.append((10**6, 10**5))  # so that no submit waits for a node
-    with made.client:
-        yield made
-
-
-@contextmanager
-def listening(directory):
-    with protocol.new_socket() as listener:
-        listener.bind(protocol.address_of(directory, CLUSTER_ID))
-        listener.listen()
-        listener.settimeout(60)
-        yield listener
-
-
-@pytest.fixture
-def writer(shop):
-    """The writer's process. ``shop`` uses it."""
-    with listening(shop.directory) as listener:
-        command = [sys.executable, "-m", "oncekeeper.node.writer", shop.directory, str(os.getpid())]
-        process = subprocess.Popen(command, stdin=listener)
-    try:
-        shop.use_writer()
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-@contextmanager
-def played_writer(shop, act):
-    """Plays a writer that gets one request, calls ``act`` with it, and ends without an answer."""
-
-    def serve(listener):
-        with listener.accept()[0] as program:
-            program.send(protocol.GREETING)
-            act(protocol.decode_request(program.recv(protocol.PACKET_BYTES_MAX)))
-
-    with listening(shop.directory) as listener, ThreadPoolExecutor(1) as pool:
-        served = pool.submit(serve, listener)
-        shop.use_writer()
-        yield
-        served.result()
-
-
-def own_writes():
-    return mock.patch.object(EmbeddedLog, "_write", autospec=True, side_effect=EmbeddedLog._write)
+__all__ = ["shop", "writer"]
 
 
 # --- in one program -------------------------------------------------------------------------------------------
@@ -154,7 +80,7 @@ async def test_the_thread_of_the_line_ends_when_it_is_idle_and_comes_back(shop, 
     monkeypatch.setattr(committer, "IDLE_S", 0.001)
     for order in range(20):
         await shop.charge.submit_async(order)
-        eventually("its end", lambda: not shop.client._committer._has_thread)
+        eventually("its end", lambda: not shop.client._committer._serving.locked())
     assert shop.orders() == Counter(range(20))
 
 
