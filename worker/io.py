@@ -7,7 +7,7 @@ cannot be sent, the process exits at once (``leave``), and the node reads the ma
 
 A coroutine is cancelled at its time-to-run, and a thread is interrupted, but this does not end its task. What the
 handler has left behind could still take effect after a check had said "no effect". So the task ends with this
-process, which the node kills when its other tasks have ended (node/pools/supervisor.py). These may run for hours.
+process, which the node kills when its other tasks have ended (node/pools/watchdog.py). These may run for hours.
 So the task is reported earlier if no check waits for that, and nothing that it has started is at work.
 """
 

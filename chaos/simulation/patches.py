@@ -22,6 +22,7 @@ import oncekeeper.node.operations.reschedule
 import oncekeeper.node.pools.pools
 import oncekeeper.node.pools.slot
 import oncekeeper.node.pools.supervisor
+import oncekeeper.node.pools.watchdog
 import oncekeeper.node.session.ledger_comparison
 import oncekeeper.raft.consensus.pysyncobj
 import oncekeeper.raft.storage.snapshot_store
@@ -86,6 +87,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.pools.pools, "time", MachineTime),
         (oncekeeper.node.pools.pools, "WorkerSupervisor", SimulatedSupervisor),
         (oncekeeper.node.pools.supervisor, "time", MachineTime),
+        (oncekeeper.node.pools.watchdog, "time", MachineTime),
         (oncekeeper.node.pools.supervisor, "WorkerProcess", SimulatedWorkerProcess),
         (oncekeeper.node.pools.slot, "time", MachineTime),
         (oncekeeper.node.chaos_hooks, "die", _die),

@@ -301,7 +301,7 @@ class WorkerPools:
                 if slot is None or not self._hand_over(slot, work, info):
                     break  # the next report, hello or release wakes the dispatch again
                 lane.pop(self._run_us(work.handler))
-                self._supervisor.watch()
+                self._supervisor.watchdog.watch()
 
     def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
@@ -399,7 +399,7 @@ class WorkerPools:
                 ids = handed.work.ids
                 if handed.work.mode is Mode.RUN and task_id in ids:
                     handed.stopped.add(list(ids).index(task_id))
-                    self._supervisor.look_soon()
+                    self._supervisor.watchdog.look_soon()
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns how far a running task is, if it has told."""

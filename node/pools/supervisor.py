@@ -1,4 +1,5 @@
-"""Keeps a worker process in every slot: starts, watches, kills and replaces them. It knows nothing of queues.
+"""Keeps a worker process in every slot: starts, kills and replaces them. It knows nothing of queues.
+node/pools/watchdog.py finds the processes that must be replaced.
 
 When a process has died, its slot's journal says what became of the tasks that it did not report. If a
 process cannot start, it is tried again after longer and longer pauses, so that a broken application does
@@ -31,16 +32,15 @@ from oncekeeper.node.pools.events import (
 )
 from oncekeeper.node.pools.evidence import forget_unused, write_manifest
 from oncekeeper.node.pools.kept_doubts import KeptDoubts
-from oncekeeper.node.pools.memory_bound import LOOK_S, MemoryBound, Size
-from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
+from oncekeeper.node.pools.memory_bound import MemoryBound
+from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED
 from oncekeeper.node.pools.slot import Handed, Slot, describe_end
-from oncekeeper.worker.frames import CancelTask, Spec, Stop, Told, WorkerHello
+from oncekeeper.node.pools.watchdog import WorkerWatchdog
+from oncekeeper.worker.frames import Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
 from oncekeeper.worker.work_journal import Journal, read_boot_id
 
-SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
-SCANS_PER_TTR = 20
 EXIT_S = 10.0  # how long a process may take to end after its last task
 DOUBTS = "doubts.journal"
 ISOLATED = "isolated"
@@ -68,8 +68,6 @@ class WorkerSupervisor:
     restarts = 0
     doubts: KeptDoubts = field(factory=KeptDoubts, init=False)
     _is_started = False
-    _scan: asyncio.TimerHandle | None = field(default=None, init=False)
-    _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
     _stopping = False
     _hello_came = False
     _handlers: frozenset[str] = field(default=frozenset(), init=False)
@@ -81,6 +79,9 @@ class WorkerSupervisor:
 
     def __attrs_post_init__(self) -> None:
         self.slots = {"io": [], "cpu": [], ISOLATED: [], COMPUTING: [], APART: [], PULLED: []}
+        self.watchdog = WorkerWatchdog(
+            lambda: self.all, self._settings.memory_bytes_max, self._retire, self._on_dead
+        )
         self._directory = self._work_dir / str(self._incarnation)
         self._app_dir = self._spec.app_dir
         self._spec = self._with_code(self._spec.code_dir)
@@ -222,9 +223,9 @@ class WorkerSupervisor:
                 if now >= min(deadline, busy_at[slot] + EXIT_S):
                     process.kill("the node stopped")
             await asyncio.sleep(0.01)
-        for timer in (self._scan, self._weighing, self._shrinking):
-            if timer is not None:
-                timer.cancel()
+        self.watchdog.stop()
+        if self._shrinking is not None:
+            self._shrinking.cancel()
 
     def kill(self, why: str, killed_for: str = "") -> None:
         """Sends SIGKILL to all workers that have ever got a task. Their tasks are reported later, when the loop
@@ -431,98 +432,7 @@ class WorkerSupervisor:
         slot.timer = self._loop.call_later(delay_s, self._spawn, slot)
         self._on_event(WorkerFailed(slot.kind, error, delay_s))
 
-    # --- the scan ----------------------------------------------------------------------------------------------
-
-    def watch(self) -> None:
-        """Call it when work was handed over. From then on the processes are looked at until all work has ended."""
-        if self._scan is None:
-            self._scan = self._loop.call_later(SCAN_S_MIN, self._look)
-        if self._weighing is None and self._settings.memory_bytes_max:
-            self._weighing = self._loop.call_later(LOOK_S, self._weigh)
-
-    def look_soon(self) -> None:
-        """Looks in the next turn of the event loop, because a task must be stopped."""
-        self._look_in(0)
-
-    def _look_in(self, wait_s: float) -> None:
-        if self._scan is not None:
-            self._scan.cancel()
-        self._scan = self._loop.call_later(wait_s, self._look)
-
-    def _weigh(self) -> None:
-        """Looks for processes that use too much memory. Also at idle ones: quick tasks may have left it there."""
-        self._weighing = None
-        for slot in self.all:
-            if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
-                continue
-            rss = rss_bytes(slot.process.pid)
-            declared = max((each.info.memory_bytes for each in slot.handed.values()), default=0)
-            size = slot.memory.judge(rss, declared if slot.is_single else 0, self._loop.time())
-            bound = f"memory_bytes_max={self._settings.memory_bytes_max}"
-            if size is Size.KILL:
-                slot.process.kill(f"{rss} bytes resident exceed {bound}", "memory")
-            elif size is not Size.FITS and not slot.retiring:
-                slot.ailing = slot.ailing or f"{rss} bytes resident come near {bound}"
-                self._retire(slot, may_wait=size is Size.NEAR and bool(slot.handed))
-                if self._scan is None:
-                    self._look_in(SCAN_S_MIN)
-        if any(slot.handed for slot in self.all):
-            self._weighing = self._loop.call_later(LOOK_S, self._weigh)
-
-    def _look(self) -> None:
-        """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""
-        self._scan = None
-        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
-        wait_s = SCAN_S_MAX
-        for slot in self.all:
-            if slot.process is None or not (slot.handed or slot.retiring):
-                continue
-            wait_s = min(wait_s, self._look_at(slot, slot.process, now_ns))
-            if slot.retiring:
-                wait_s = SCAN_S_MIN
-            for handed in slot.handed.values():
-                if handed.stopped:
-                    wait_s = SCAN_S_MIN
-                elif handed.work.ttr_ms:
-                    wait_s = min(wait_s, handed.work.ttr_ms / 1000 / SCANS_PER_TTR)
-        if any(slot.handed or slot.retiring for slot in self.all):
-            self._scan = self._loop.call_later(max(SCAN_S_MIN, wait_s), self._look)
-
-    def _look_at(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
-        """Returns after how many seconds the next running task exceeds its time-to-run."""
-        found = slot.look(now_ns)
-        for cell, started_ns in found.to_cancel:
-            process.send(CancelTask(cell, started_ns))
-        # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
-        # runs under sudo, or hangs in the kernel).
-        slot.ailing = slot.ailing or process.killed_why
-        if found.is_silent and slot.tasks > 1:
-            slot.ailing = slot.ailing or "one of its tasks holds Python's interpreter lock"
-        if found.is_stalled and slot.tasks > 1:
-            slot.ailing = slot.ailing or "one of its async tasks blocks the event loop"
-        if found.is_blocked:
-            slot.ailing = slot.ailing or "other tasks wait behind a slow one"
-        hung = sum(handed.hung() for handed in slot.handed.values())
-        is_busy = found.in_time > (found.in_vain if hung else 0)
-        if slot.retiring:
-            # Its lease was taken away at an earlier look, so no task can have started since.
-            if slot.is_single and slot.tasks > 1:
-                self._on_dead(slot, list(slot.not_started(process.pid)))
-            slot.quiet_looks = 0 if is_busy else slot.quiet_looks + 1
-            nothing_else = hung == slot.tasks and not found.cancelled
-            if hung and found.is_silent:
-                process.kill(f"{slot.ailing}, and lets no other task of its process run", "ttr")
-            # Give ended tasks some time to be reported, because their results would be lost, and give cancelled
-            # coroutines some time to clean up.
-            if slot.quiet_looks and (
-                nothing_else or (hung and slot.is_single) or slot.quiet_looks * SCAN_S_MIN > LAST_WORDS_S
-            ):
-                process.kill(slot.ailing, "ttr" if hung else "")
-        elif slot.ailing:
-            self._retire(slot, may_wait=is_busy)
-        return found.next_s
-
-    def _retire(self, slot: Slot, *, may_wait: bool) -> None:
+    def _retire(self, slot: Slot, may_wait: bool) -> None:
         """Lets no more tasks start in a process, and starts another one in its place."""
         has_room = slot.is_single or any(other.process is None for other in self.slots[slot.kind])
         if may_wait and not has_room and not slot.is_spare:

@@ -1,0 +1,132 @@
+"""Looks at the worker processes while they have work: for tasks that exceed their time-to-run or hold up the
+others, and for too much memory. Such a process retires (node/pools/slot.py), and is killed when its other tasks
+have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from attrs import define, field
+
+from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.node.pools.memory_bound import LOOK_S, Size
+from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
+from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.worker.frames import CancelTask
+from oncekeeper.worker.messages import Report
+
+SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
+SCANS_PER_TTR = 20
+
+
+@define(eq=False, slots=False)
+class WorkerWatchdog:
+    """``retire`` gets a slot whose process must be replaced, and whether that may wait. ``on_dead`` gets the
+    reports of tasks that will not start in such a process."""
+
+    _slots: Callable[[], list[Slot]]
+    _memory_bytes_max: int
+    _retire: Callable[[Slot, bool], None]
+    _on_dead: Callable[[Slot, list[tuple[Handed, Report]]], None]
+
+    _scan: asyncio.TimerHandle | None = field(default=None, init=False)
+    _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
+
+    def stop(self) -> None:
+        for timer in (self._scan, self._weighing):
+            if timer is not None:
+                timer.cancel()
+
+    def watch(self) -> None:
+        """Call it when work was handed over. From then on the processes are looked at until all work has ended."""
+        if self._scan is None:
+            self._scan = asyncio.get_running_loop().call_later(SCAN_S_MIN, self._look)
+        if self._weighing is None and self._memory_bytes_max:
+            self._weighing = asyncio.get_running_loop().call_later(LOOK_S, self._weigh)
+
+    def look_soon(self) -> None:
+        """Looks in the next turn of the event loop, because a task must be stopped."""
+        self._look_in(0)
+
+    def _look_in(self, wait_s: float) -> None:
+        if self._scan is not None:
+            self._scan.cancel()
+        self._scan = asyncio.get_running_loop().call_later(wait_s, self._look)
+
+    def _weigh(self) -> None:
+        """Looks for processes that use too much memory. Also at idle ones: quick tasks may have left it there."""
+        self._weighing = None
+        for slot in self._slots():
+            if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
+                continue
+            rss = rss_bytes(slot.process.pid)
+            declared = max((each.info.memory_bytes for each in slot.handed.values()), default=0)
+            size = slot.memory.judge(
+                rss, declared if slot.is_single else 0, asyncio.get_running_loop().time()
+            )
+            bound = f"memory_bytes_max={self._memory_bytes_max}"
+            if size is Size.KILL:
+                slot.process.kill(f"{rss} bytes resident exceed {bound}", "memory")
+            elif size is not Size.FITS and not slot.retiring:
+                slot.ailing = slot.ailing or f"{rss} bytes resident come near {bound}"
+                self._retire(slot, size is Size.NEAR and bool(slot.handed))
+                if self._scan is None:
+                    self._look_in(SCAN_S_MIN)
+        if any(slot.handed for slot in self._slots()):
+            self._weighing = asyncio.get_running_loop().call_later(LOOK_S, self._weigh)
+
+    def _look(self) -> None:
+        """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""
+        self._scan = None
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        wait_s = SCAN_S_MAX
+        for slot in self._slots():
+            if slot.process is None or not (slot.handed or slot.retiring):
+                continue
+            wait_s = min(wait_s, self._look_at(slot, slot.process, now_ns))
+            if slot.retiring:
+                wait_s = SCAN_S_MIN
+            for handed in slot.handed.values():
+                if handed.stopped:
+                    wait_s = SCAN_S_MIN
+                elif handed.work.ttr_ms:
+                    wait_s = min(wait_s, handed.work.ttr_ms / 1000 / SCANS_PER_TTR)
+        if any(slot.handed or slot.retiring for slot in self._slots()):
+            self._scan = asyncio.get_running_loop().call_later(max(SCAN_S_MIN, wait_s), self._look)
+
+    def _look_at(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
+        """Returns after how many seconds the next running task exceeds its time-to-run."""
+        found = slot.look(now_ns)
+        for cell, started_ns in found.to_cancel:
+            process.send(CancelTask(cell, started_ns))
+        # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
+        # runs under sudo, or hangs in the kernel).
+        slot.ailing = slot.ailing or process.killed_why
+        if found.is_silent and slot.tasks > 1:
+            slot.ailing = slot.ailing or "one of its tasks holds Python's interpreter lock"
+        if found.is_stalled and slot.tasks > 1:
+            slot.ailing = slot.ailing or "one of its async tasks blocks the event loop"
+        if found.is_blocked:
+            slot.ailing = slot.ailing or "other tasks wait behind a slow one"
+        hung = sum(handed.hung() for handed in slot.handed.values())
+        is_busy = found.in_time > (found.in_vain if hung else 0)
+        if slot.retiring:
+            # Its lease was taken away at an earlier look, so no task can have started since.
+            if slot.is_single and slot.tasks > 1:
+                self._on_dead(slot, list(slot.not_started(process.pid)))
+            slot.quiet_looks = 0 if is_busy else slot.quiet_looks + 1
+            nothing_else = hung == slot.tasks and not found.cancelled
+            if hung and found.is_silent:
+                process.kill(f"{slot.ailing}, and lets no other task of its process run", "ttr")
+            # Give ended tasks some time to be reported, because their results would be lost, and give cancelled
+            # coroutines some time to clean up.
+            if slot.quiet_looks and (
+                nothing_else or (hung and slot.is_single) or slot.quiet_looks * SCAN_S_MIN > LAST_WORDS_S
+            ):
+                process.kill(slot.ailing, "ttr" if hung else "")
+        elif slot.ailing:
+            self._retire(slot, is_busy)
+        return found.next_s
