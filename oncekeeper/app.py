@@ -12,7 +12,6 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
@@ -82,6 +81,11 @@ class Submitter(Generic[P, R]):
         signature = self.handler.signature
         body = signature.encode(signature.bind(args, kwargs))
         client, options = self._app.client, self._options
+        if (task := client._single(self.handler.name, self._queue, body, options)) is not None:
+            try:
+                return self._handle(client, task, client._put((task,)))
+            except KeyConflict as conflict:
+                (body,) = self._as_first(conflict, task.keys, task.bodies)
         keys = () if options.key is None else (options.key,)
         stored = self._store(client, [body], keys, options.when(client.wall_ms()))
         return Handle(client, next(iter(stored.ids)), signature, stored.was_new)
@@ -119,15 +123,14 @@ class Submitter(Generic[P, R]):
 
         client = self._app._clients.get("")  # making it would read files
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
-        if client is not None and not is_mocked and client._is_quick():
+        if client is not None and not is_mocked and client._never_waits(self._options):
             # The loop does all but the storing. A thread for each call would cost more than that.
-            signature, options = self.handler.signature, self._options
-            body = signature.encode(signature.bind(args, kwargs))
-            keys, batches = () if options.key is None else (options.key,), list[TaskBatch]()
-            ids = self._store(client, [body], keys, options.when(client.wall_ms()), batches).ids
-            with suppress(KeyConflict):  # ``submit`` may find that the arguments mean the same
-                stored = Stored(ids, await client._put_async(batches))
-                return Handle(client, next(iter(ids)), signature, stored.was_new)
+            body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
+            if (task := client._single(self.handler.name, self._queue, body, self._options)) is not None:
+                try:
+                    return self._handle(client, task, await client._put_async((task,)))
+                except KeyConflict as conflict:
+                    self._as_first(conflict, task.keys, task.bodies)  # raises, unless ``submit`` can store it
         return await asyncio.to_thread(self.submit, *args, **kwargs)
 
     def submit_many(
@@ -174,14 +177,11 @@ class Submitter(Generic[P, R]):
 
         return await asyncio.to_thread(self.submit_many, items, keys=keys)
 
-    def _store(
-        self,
-        client: Client,
-        bodies: list[bytes],
-        keys: tuple[str, ...],
-        due_ms: int,
-        into: list[TaskBatch] | None = None,
-    ) -> Stored:
+    def _handle(self, client: Client, task: TaskBatch, known: int | None) -> Handle[R]:
+        task_id = task.ids.keys[0] if task.ids.keys else task.ids.runs[0][0]
+        return Handle(client, task_id, self.handler.signature, None if known is None else not known)
+
+    def _store(self, client: Client, bodies: list[bytes], keys: tuple[str, ...], due_ms: int) -> Stored:
         traceparent, tracestate = trace_context()
         while True:
             try:
@@ -198,19 +198,23 @@ class Submitter(Generic[P, R]):
                     after=self._options.after,
                     if_fails=self._options.if_fails,
                     submit_now=self._options.submit_now,
-                    _into=into,
                 )
             except KeyConflict as conflict:
-                # The log compares JSON texts, and does not know the handler's types. If the arguments mean the same
-                # (a set in another order, for example), submit again with the text of the first task.
-                first, are_equal = conflict.standing, self.handler.signature.are_equal
-                again = [
-                    first[key] if key in first and are_equal(first[key], body) else body
-                    for key, body in zip(keys, bodies, strict=True)
-                ]
-                if again == bodies:
-                    raise
-                bodies = again
+                bodies = self._as_first(conflict, keys, bodies)
+
+    def _as_first(self, conflict: KeyConflict, keys: Sequence[str], bodies: Sequence[bytes]) -> list[bytes]:
+        """Returns the bodies for another try. Raises ``conflict`` if it is a real one.
+
+        The log compares JSON texts, and does not know the handler's types. If the arguments mean the same (a set in
+        another order, for example), the text of the first task is submitted again."""
+        first, are_equal = conflict.standing, self.handler.signature.are_equal
+        again = [
+            first[key] if key in first and are_equal(first[key], body) else body
+            for key, body in zip(keys, bodies, strict=True)
+        ]
+        if again == list(bodies):
+            raise conflict
+        return again
 
     @property
     def _queue(self) -> str:

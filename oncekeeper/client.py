@@ -65,9 +65,10 @@ from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
-from oncekeeper.submits.owned_store import OwnedWrites
+from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut, listed
+from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
@@ -289,7 +290,6 @@ class Client(TaskQueries, OwnedWrites):
         if_fails: str = "",
         submit_now: bool = False,
         submitted_ms: int = 0,
-        _into: list[TaskBatch] | None = None,
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
@@ -329,7 +329,7 @@ class Client(TaskQueries, OwnedWrites):
         elif ids is None:
             ids = self._ids.take(len(bodies))
         batches, at = [], 0
-        for part in _parts_of(ids):
+        for part in [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else []):
             batches.append(
                 TaskBatch(
                     queue=queue,
@@ -348,11 +348,6 @@ class Client(TaskQueries, OwnedWrites):
                     if_fails=if_fails,
                 )
             )
-        if _into is not None:  # ``submit_async`` stores them, and must not wait here
-            _into += batches
-            return Stored(ids, None)
-        if block is None and owned is None and not route.is_dropped and not has_large:
-            return Stored(ids, self._put(batches))  # the usual submit of a web request
         submit = Submit(self, batches, numbers)
         try:
             if has_large:
@@ -417,19 +412,44 @@ class Client(TaskQueries, OwnedWrites):
             raise InvalidTask("together", NOT_TOGETHER)
         return _known(self._committer.store(batches), batches)
 
-    def _is_quick(self) -> bool:
-        """Whether a single submit needs no waiting until it is stored, so that an event loop may prepare it."""
+    def _single(self, handler: str, queue: str, body: bytes, options: Options) -> TaskBatch | None:
+        """Returns the task of a usual ``Task.submit``, for ``_put``. None: it must go through ``store``.
+
+        ``Task`` has checked the body and the options. Most of a submit's time would go into doing that again, and
+        into the rules for handlers and blocks."""
         fork_safety.check()
         is_plain = running_task() is None and inherited.open_block.get() is inherited.pool_call.get() is None
-        return is_plain and self._log is not None and self._log.may_open and self._ids.has_one
+        is_replaced = getattr(self.store, "__func__", None) is not _STORE  # by a subclass or the test kit
+        if not is_plain or is_replaced or len(body) > SMALL_BODY_BYTES:
+            return None
+        traceparent, tracestate = trace_context()
+        if tracestate:
+            check_tracestate(tracestate)
+        key, now_ms = options.key, self.wall_ms()
+        return TaskBatch(
+            queue=queue,
+            handler=handler,
+            ids=self._ids.take(1) if key is None else Ids((), (keyed_id(queue, key),)),
+            bodies=(body,),
+            ttr_ms=options.ttr_ms,
+            due_ms=options.when(now_ms, stacklevel=5),
+            then=options.then,
+            keys=() if key is None else (key,),
+            traceparent=traceparent,
+            tracestate=tracestate,
+            submitted_ms=now_ms,
+            submitted_by=self._by,
+            after=options.after,
+            if_fails=options.if_fails,
+        )
+
+    def _never_waits(self, options: Options) -> bool:
+        """Whether ``_single`` would return at once, and ``_put_async`` can store its task."""
+        fork_safety.check()
+        return self._log is not None and self._log.may_open and (options.key is not None or self._ids.has_one)
 
     async def _put_async(self, batches: Sequence[TaskBatch]) -> int | None:
-        """Does ``_put`` for a task that was prepared while ``_is_quick``."""
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
         assert self._committer is not None
-        if len(batches[0].bodies[0]) > SMALL_BODY_BYTES:
-            await asyncio.to_thread(self._check_large, batches)
         return _known(await self._committer.store_async(batches), batches)
 
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
@@ -512,16 +532,12 @@ class Client(TaskQueries, OwnedWrites):
             return self._http
 
 
+_STORE = Client.store
+
+
 def _ids_of(batches: Sequence[TaskBatch]) -> Ids:
     runs = tuple(run for batch in batches for run in batch.ids.runs)
     return Ids(runs, tuple(key for batch in batches for key in batch.ids.keys))
-
-
-def _parts_of(ids: Ids) -> Sequence[Ids]:
-    """Divides ids into those that a batch can have: one run, or keys."""
-    if len(ids.runs) + bool(ids.keys) == 1 and type(ids) is Ids:
-        return (ids,)
-    return [Ids((run,)) for run in ids.runs] + ([Ids(keys=ids.keys)] if ids.keys else [])
 
 
 def _takes_marks(log: TaskLog) -> bool:

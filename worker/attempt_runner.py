@@ -33,7 +33,7 @@ from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned import OwnedTasks, named
-from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import add_remark, ended_by, one_line
 from oncekeeper.worker.forks import forked
 from oncekeeper.worker.held_results import AwaitedResults, HeldResult, not_stored

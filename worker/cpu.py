@@ -20,7 +20,7 @@ from types import SimpleNamespace
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
-from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.causes import Cause
 from oncekeeper.worker.failures import MARKS, failure_of, one_line
 from oncekeeper.worker.forks import end_child, forked

@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InDoubt
-from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.failures import Failure, failure_of, leave, one_line
 from oncekeeper.worker.messages import Ended
 from oncekeeper.worker.result_writer import ResultWriter, Unstored

@@ -34,7 +34,7 @@ from oncekeeper.log.port import Fetched, KeyedLog, ResultLog, TaskLog, TaskResul
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
-from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
 EXTEND_S = 60.0  # after an outage, a handler has so much time left at least

@@ -28,7 +28,7 @@ import msgspec
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
-from oncekeeper.submits.owned_store import OUTAGE_S
+from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.ends import Batch, End
 from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, leave, one_line

@@ -23,7 +23,6 @@ from oncekeeper.node.writer.shared_writer import SharedWriter
 
 def main(directory: Path, node: int) -> None:
     signal_at_end_of(node, signal.SIGKILL)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the node, which then stops us
     if os.getppid() != node:
         return
     try:

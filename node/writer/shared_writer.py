@@ -30,6 +30,7 @@ COMPANY_S: Final = 0.05
 """Programs have company if another one has sent a request within this time."""
 WAKE_S: Final = 0.002
 """Nodes are woken at most so often."""
+GATHER_S_MAX: Final = 0.001
 ROUND_REQUESTS_MAX: Final = 256
 _STOPS: Final = {signal.SIGTERM}
 
@@ -44,6 +45,8 @@ class SharedWriter:
         self._last_program = 0
         self._company_until = self._next_wake = 0.0
         self._grown: set[int] = set()
+        self._awaited: set[socket.socket] = set()
+        self._awaited_until = 0.0
         listener.setblocking(False)
         self._poll.register(listener, select.EPOLLIN)
 
@@ -54,10 +57,26 @@ class SharedWriter:
         ) or self._grown:
             # SIGTERM waits for the end of the round. Otherwise programs would not learn whether their key was new.
             signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)
-            if requests := list(self._requests(ready)):
+            if requests := self._gather(ready):
+                began = time.monotonic()
+                self._awaited.clear()
                 self._grown |= serve_round(requests, self._log.commit)
+                now = time.monotonic()
+                self._awaited_until = now + min(now - began, GATHER_S_MAX)
             self._wake()
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPS)
+
+    def _gather(self, ready: list[tuple[int, int]]) -> list[Request]:
+        """Returns the requests of the next round.
+
+        Under load, the programs that were just answered send again in a moment. Without them they would form a
+        second group, and each commit would be half as large. So we wait for them, but no longer than the last
+        commit took."""
+        requests = list(self._requests(ready))
+        while requests and self._awaited and (left_s := self._awaited_until - time.monotonic()) > 0:
+            select.select([self._poll], [], [], left_s)  # epoll itself counts only whole milliseconds
+            requests += self._requests(self._poll.poll(0, ROUND_REQUESTS_MAX))
+        return requests
 
     def _wake(self) -> None:
         if not self._log.is_file:
@@ -83,6 +102,7 @@ class SharedWriter:
             ):  # it has gone, or is of a release that we do not understand
                 self._drop(program)
                 continue
+            self._awaited.discard(program)
             if number != self._last_program:
                 self._last_program, self._company_until = number, time.monotonic() + COMPANY_S
             yield Request(submits, partial(self._answer, program))
@@ -91,6 +111,7 @@ class SharedWriter:
         answer = protocol.WriterAnswer(known, time.monotonic() < self._company_until)
         try:
             program.send(protocol.encode(answer))
+            self._awaited.add(program)
         except OSError:
             self._drop(program)
 

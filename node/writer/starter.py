@@ -47,7 +47,10 @@ class WriterStarter:
 
     async def _serve(self, listener: socket.socket) -> None:
         command = (sys.executable, "-P", "-m", "oncekeeper.node.writer", self._directory, str(os.getpid()))
-        process = await asyncio.create_subprocess_exec(*command, stdin=listener.fileno())
+        # A session of its own, because Linux shares the processors among sessions. It ends with us all the same.
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=listener.fileno(), start_new_session=True
+        )
         _log.info("programs share commits: the writer is process %d", process.pid)
         try:
             code = await process.wait()

@@ -27,6 +27,7 @@ from oncekeeper.conversion.pydantic_models import decode_model
 from oncekeeper.conversion.returns import Returns
 from oncekeeper.conversion.tagged import is_loose, tag, untag
 from oncekeeper.conversion.values import (
+    ATOMS,
     UNENCODABLE,
     Change,
     Harm,
@@ -247,6 +248,10 @@ class Signature:
         )
 
     def _body(self, values: Mapping[str, Any], positional: int) -> bytes:
+        if isinstance(values, dict) and ATOMS.issuperset(map(type, values.values())):
+            bodies = self._quickly([values])
+            if bodies and len(bodies[0]) <= BODY_BYTES_MAX:
+                return bodies[0]
         body = self._marked(self._encode(values), values, positional)
         check_body(body)
         try:

@@ -31,7 +31,7 @@ ANY = kinds.AnyType()
 Kind = kinds.Type | None
 """What a hint says about one place in a value. None: it names a type that only pydantic understands."""
 
-_ATOMS = frozenset({type(None), bool, int, float, str})
+ATOMS = frozenset({type(None), bool, int, float, str})
 _BYTES = (bytes, bytearray, memoryview)
 _SETS = (set, frozenset)
 _ARRAYS = (list, tuple, *_SETS)
@@ -117,7 +117,7 @@ def safe_types(kind: kinds.Type) -> frozenset[type]:
     """Returns types whose values need no comparison: they arrive whole, or do not fit the hint at all."""
     binary = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType, kinds.CustomType)
     takes_bytes = any(isinstance(each, binary) for each in kinds_in(kind))
-    return _ATOMS - ({float, str} if takes_bytes else {float})
+    return ATOMS - ({float, str} if takes_bytes else {float})
 
 
 def are_equal(one: object, other: object) -> bool:
@@ -148,7 +148,7 @@ def is_plain(values: Iterable[Any]) -> bool:
             left += each.values()
         elif kind is list:
             left += each
-        elif kind not in _ATOMS or (kind is float and not math.isfinite(each)):
+        elif kind not in ATOMS or (kind is float and not math.isfinite(each)):
             return False
     return True
 
@@ -180,7 +180,7 @@ def worst_change(given: Any, arrived: Any, kind: kinds.Type) -> Change | None:
 
 
 def _is_same_atom(given: object, arrived: object) -> bool:
-    return type(given) is type(arrived) and type(given) in _ATOMS and given == arrived
+    return type(given) is type(arrived) and type(given) in ATOMS and given == arrived
 
 
 def _look(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:

@@ -46,7 +46,8 @@ def _groups(submits: Sequence[Batches], by_queue: bool) -> Iterator[list[int]]:
     A submit that repeats a key of an earlier one gets a later commit, in which it finds that key in the log.
     ``by_queue``: on Kafka each queue is a topic, which may refuse tasks while the others take them."""
     rest = list(range(len(submits)))
-    while len(rest) > 1:
+    may_differ = by_queue or any(batch.ids.keys for submit in submits for batch in submit)
+    while may_differ and len(rest) > 1:
         group: list[int] = []
         later: list[int] = []
         seen: set[bytes] = set()

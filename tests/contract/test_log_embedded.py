@@ -336,8 +336,8 @@ def test_a_damaged_page_is_an_error_that_names_the_file(tmp_path: Path, log: Emb
     log.close()
     size = log.file.stat().st_size
     with open(log.file, "r+b") as file:
-        file.seek(8192)
-        file.write(b"\xff" * (size - 8192))
+        file.seek(4096)
+        file.write(b"\xff" * (size - 4096))
     with pytest.raises(LogUnusable, match=r"tasks\.db: .*malformed"):
         open_log(tmp_path)
 

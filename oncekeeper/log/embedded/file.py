@@ -65,8 +65,8 @@ def connect(file: Path, create: bool) -> sqlite3.Connection:
         if not create and not _has_meta(database):
             # check this before a pragma changes a file that is not ours
             raise LogUnusable(f"{file}: not a task log")
-        # Larger pages than usual, because rows have tens of kilobytes. Only a new file takes the setting.
-        database.execute("PRAGMA page_size = 8192")
+        # A single task changes three pages, so larger ones would slow it down. Only a new file takes the setting.
+        database.execute("PRAGMA page_size = 4096")
         _to_wal(database)
         database.execute("PRAGMA synchronous = FULL")
         database.execute("PRAGMA fullfsync = ON")  # only macOS has it, and needs it
