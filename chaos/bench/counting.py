@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, START, STARTS, home
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.output import CliError
 
 

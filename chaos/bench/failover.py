@@ -19,7 +19,7 @@ from oncekeeper.chaos.bench import app as bench_app
 from oncekeeper.chaos.bench.counting import starts, starts_so_far
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, percentile, rounded, spread
 from oncekeeper.chaos.bench.nodes import BenchNodes
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.config import Address

@@ -14,7 +14,7 @@ from typing import Any
 
 import oncekeeper
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.cli.preparing import open_log

@@ -24,7 +24,7 @@ from oncekeeper.chaos.bench.nodes import BenchNodes, new_cluster, running_nodes
 from oncekeeper.chaos.bench.processes import load, machine
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
-from oncekeeper.chaos.harness.nodes import NotInTime
+from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.local_kafka.trial import trial_log
 from oncekeeper.cli.output import CliError
 from oncekeeper.encryption.key_source import KEY_BYTES

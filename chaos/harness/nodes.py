@@ -7,17 +7,17 @@ import os
 import signal
 import sqlite3
 import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import oncekeeper
 from oncekeeper.chaos.harness.network_faults import NetworkFaults
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
+from oncekeeper.chaos.harness.waiting import NotInTime, eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.strike_and_heal import Fault, Faults, now_ns
 from oncekeeper.chaos.workload.sink import Sink
@@ -29,8 +29,6 @@ from oncekeeper.connection.discovery import http_token
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, read_secret
-
-T = TypeVar("T")
 
 # Short times, so that the sessions of dead nodes lapse soon. They have the same proportions as the defaults.
 SETTINGS: dict[str, object] = {
@@ -47,20 +45,6 @@ ROOT = Path(oncekeeper.__file__).resolve().parents[1]
 LOOK_S = 0.1
 ASK_S = 1.0  # needed because a suspended node still accepts connections, but never answers
 WAIT_S = 60.0
-
-
-class NotInTime(Exception):
-    """A condition did not become true in time. The message says what was seen last."""
-
-
-def eventually(what: str, look: Callable[[], T | None], seconds: float = WAIT_S, pause_s: float = 0.03) -> T:
-    """Calls ``look`` until it returns something true, and returns that. Raises NotInTime at the deadline."""
-    deadline = time.monotonic() + seconds
-    while not (seen := look()):
-        if time.monotonic() > deadline:
-            raise NotInTime(f"not within {seconds:g} s: {what}; seen last: {seen!r}")
-        time.sleep(pause_s)
-    return seen
 
 
 def read_positions(cluster: ClusterDirectory) -> list[tuple[int, int]]:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.crashes import LAPSE_S
@@ -58,7 +59,7 @@ def owners_change(stage: Stage) -> None:
             running += _running(stage)
         nodes.wait_up()
         # The node is back, owns partitions again, and claims tasks in them that other nodes are still running.
-        eventually("a claim is answered HELD", lambda: Outcome.HELD in heard(nodes), pause_s=0.5)
+        eventually("a claim is answered HELD", lambda: Outcome.HELD in heard(nodes), WAIT_S, 0.5)
         for task_id in running:
             release(nodes.home, id_text(task_id))
     _rule_twice(stage)
@@ -108,7 +109,7 @@ def _rule_twice(stage: Stage) -> None:
         rows = [row for row in status["suspects"] if row["id"] == id_text(task_id) and row["held"]]
         return int(rows[0]["fence"]) if rows else 0
 
-    fence = eventually(f"task {id_text(task_id)} waits for a person", held)
+    fence = eventually(f"task {id_text(task_id)} waits for a person", held, WAIT_S)
     ruling = {"ids": [id_text(task_id)], "verdict": "not_executed", "by": "ann", "reason": "looked"}
     refused, _ = nodes.post("/v1/suspects/rule", {**ruling, "fences": [fence - 1]}, RULE_S)
     taken, _ = nodes.post("/v1/suspects/rule", {**ruling, "fences": [fence]}, RULE_S)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.run import scenario
@@ -126,7 +127,7 @@ def killed_in_testimony(stage: Stage) -> None:
             answer = nodes.ask(node, "/v1/status?local=1")
             return bool(answer and answer["session"])
 
-        eventually(f"{node} has a session", joined, pause_s=0.005)
+        eventually(f"{node} has a session", joined, WAIT_S, 0.005)
         with stage.during(nodes.killed(node)):
             stage.hold(0.1)
         nodes.kill(node)

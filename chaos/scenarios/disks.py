@@ -8,8 +8,9 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.nodes import WAIT_S
 from oncekeeper.chaos.harness.shim import Shim, no_compiler
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.scenarios.gather import applied_by
 from oncekeeper.chaos.scenarios.run import scenario
 from oncekeeper.chaos.scenarios.stage import S, Stage
@@ -88,7 +89,9 @@ def disk_full(stage: Stage) -> None:
         others = tuple(each for each in nodes.names if each != node)
         nodes.leader(others)
         stage.flow()
-        eventually(f"{node} stops: it can promise nothing any more", lambda: not nodes.is_running(node))
+        eventually(
+            f"{node} stops: it can promise nothing any more", lambda: not nodes.is_running(node), WAIT_S
+        )
     nodes.wait_up()
 
 
@@ -235,7 +238,7 @@ def far_behind(stage: Stage) -> None:
             seen = nodes.ask(nodes.leader(), "/v1/status?local=1")
             return bool(seen and int(seen["applied_index"]) > began + 600)
 
-        eventually("600 entries are applied without it", gone, pause_s=0.1)
+        eventually("600 entries are applied without it", gone, WAIT_S, 0.1)
     nodes.wait_up()
     applied = applied_by(nodes.witness_path(node))
     missing = sum(index not in applied for index in range(began, began + 600))

@@ -9,7 +9,8 @@ from contextlib import closing
 
 from google_crc32c import value as crc32c
 
-from oncekeeper.chaos.harness.nodes import eventually
+from oncekeeper.chaos.harness.nodes import WAIT_S
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.run import scenario
 from oncekeeper.chaos.scenarios.stage import Stage
@@ -47,7 +48,7 @@ def same_key(stage: Stage) -> None:
 )
 def poison(stage: Stage) -> None:
     """Writes entries into the log's file that no client would send, and tasks that fit no handler."""
-    before = eventually("a status", stage.nodes.status)["tasks"]["dead"]
+    before = eventually("a status", stage.nodes.status, WAIT_S)["tasks"]["dead"]
     for partition, message in enumerate(POISON):
         put_row(stage.nodes.client, partition, message)
     stage.load.submit(Kind("nobody.home", "check", (b"{}",)), 5)

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.chaos.harness.nodes import Nodes, NotInTime, Target
+from oncekeeper.chaos.harness.nodes import Nodes, Target
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy, ToxiproxyFailed, find_server
+from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.invariants.check import InvariantResult, judge
 from oncekeeper.chaos.invariants.claims import zombies
 from oncekeeper.chaos.recording.events import History

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from oncekeeper.chaos.harness.nodes import Nodes, NotInTime, eventually
+from oncekeeper.chaos.harness.nodes import WAIT_S, Nodes
+from oncekeeper.chaos.harness.waiting import NotInTime, eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.strike_and_heal import Fault, now_ns
@@ -66,7 +67,7 @@ class Stage:
         """Waits until so many more tasks have started and taken effect."""
         before = self.effects()
         wanted = before + 2 * tasks * RECORD.size
-        eventually(f"{tasks} more tasks take effect", lambda: self.effects() >= wanted, seconds)
+        eventually(f"{tasks} more tasks take effect", lambda: self.effects() >= wanted, seconds, 0.03)
 
     def hold(self, seconds: float) -> None:
         """Waits for so long while a fault lasts. The history records what happens in that time."""
@@ -87,7 +88,7 @@ class Stage:
             status, answer = self.nodes.post("/v1/ids", {"count": 1})
             return int(answer["start"]) if status == 200 else 0
 
-        number = eventually("an id is allocated", allocated)
+        number = eventually("an id is allocated", allocated, WAIT_S)
         set_trap(self.nodes.home, id_text(number), place, deed)
         self._traps[number] = handler, place, deed
         self.load.submit(self.kind(handler), ids=Ids(((number, 1),)))
@@ -141,7 +142,7 @@ class Stage:
 
     def within(self, what: str, bound_s: float, look: Callable[[], object], since: float) -> None:
         """Waits until ``look()`` is true, and records how long that took since ``since`` (monotonic) as a bound."""
-        eventually(what, lambda: bool(look()), pause_s=0.02)
+        eventually(what, lambda: bool(look()), WAIT_S, 0.02)
         self.bounds.append(Bound(what, (time.monotonic() - since) * 1000, bound_s * 1000))
 
     def confirms_nothing(self, node: str, since_ns: int, until_ns: int) -> None:

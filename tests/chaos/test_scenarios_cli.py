@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.catalog import CATALOG, chosen
 from oncekeeper.chaos.strike_and_heal import Fault, Faults
@@ -144,20 +145,13 @@ def test_ctrl_c_heals_every_fault_and_ends_every_process(tmp_path: Path) -> None
         preexec_fn=listen_to_ctrl_c,
     )
     try:
-        wait(lambda: len(marked(mark)) >= 5, "the run, Toxiproxy and three nodes are there")
+        eventually("the run, Toxiproxy and three nodes are there", lambda: len(marked(mark)) >= 5)
         run.send_signal(signal.SIGINT)
         assert run.wait(60) == 130
-        wait(lambda: not marked(mark), "all of them are gone")
+        eventually("all of them are gone", lambda: not marked(mark))
     finally:
         run.kill()
         run.wait()
-
-
-def wait(condition: Any, what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, f"not within a minute: {what}"
-        time.sleep(0.05)
 
 
 def marked(mark: str) -> list[int]:

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import KeyConflict
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
-from tests.support.cli_shop import oncekeeper, until
+from tests.support.cli_shop import oncekeeper
 from tests.support.real_cluster import ALONE
 
 APP = """
@@ -60,7 +61,7 @@ class Shop:
             return [need["title"] for need in found] == [CAUSES[cause].title for cause in causes]
 
         try:
-            until(is_so, f"attention shows {causes}")
+            eventually(f"attention shows {causes}", is_so)
         except AssertionError as error:
             raise AssertionError(found) from error
         return found
@@ -70,7 +71,7 @@ class Shop:
 
     def waits_for_one_row(self) -> None:
         """A node that still runs a task does not count the rows. It is never idle meanwhile."""
-        until(lambda: "1 in the outbox" in self.not_idle(), "the wait names the row")
+        eventually("the wait names the row", lambda: "1 in the outbox" in self.not_idle())
 
     def ends_with(self, *effects: str) -> None:
         oncekeeper(self.folder, "wait", "--idle", "--timeout", "60")
@@ -111,7 +112,7 @@ def test_an_outbox_that_cannot_be_emptied_is_shown_with_its_error(shop: Shop) ->
         shop.tasks.note.submit_in(transaction, "a")
     shop.waits_for_one_row()
     # If the worker is slow, the row is shown before the worker has tried to delete it.
-    until(lambda: "no right" in shop.needs("outbox")[0]["detail"], "the error is shown")
+    eventually("the error is shown", lambda: "no right" in shop.needs("outbox")[0]["detail"])
     shop.sql("DROP TRIGGER kept")
     shop.ends_with("a")
 

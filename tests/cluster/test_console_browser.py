@@ -17,11 +17,12 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.node.cluster.locks import lock_holder
 from tests.contract.test_console import ANSWERS, STATUS, TOKEN
 from tests.support.cli_server import Asked, FakeNode, serving
-from tests.support.cli_shop import command, oncekeeper, until
+from tests.support.cli_shop import command, oncekeeper
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_MS = 60_000  # for a busy machine; nothing waits so long if all is well
@@ -254,12 +255,12 @@ def test_failures_of_one_cause_are_retried_together_and_the_page_may_be_closed_m
         expect(page.get_by_role("progressbar")).to_be_visible()
     killed = lock_holder(directory / "oncekeeper-data/console.lock")
     os.kill(killed, signal.SIGKILL)
-    until(
-        lambda: lock_holder(directory / "oncekeeper-data/console.lock") not in (0, killed),
+    eventually(
         "the supervisor starts the console again",
+        lambda: lock_holder(directory / "oncekeeper-data/console.lock") not in (0, killed),
     )
     paid = directory / "paid"
-    until(lambda: paid.exists() and len(paid.read_text().split()) == 12, "the next console goes on")
+    eventually("the next console goes on", lambda: paid.exists() and len(paid.read_text().split()) == 12)
     link = oncekeeper(directory, "console", "--for", "bob", "--view")["link"]
     with browser(complaints) as page:
         page.goto(link)
@@ -313,7 +314,9 @@ def test_a_selection_stays_while_tasks_arrive_and_a_colleague_sees_the_same_view
 
     def give_up(whom: str) -> str:
         (task,) = oncekeeper(directory, "submit", "bells.thank", "--body", f'{{"whom": "{whom}"}}')["ids"]
-        until(lambda: oncekeeper(directory, "task", "show", task)["state"] == "dead", "the task gives up")
+        eventually(
+            "the task gives up", lambda: oncekeeper(directory, "task", "show", task)["state"] == "dead"
+        )
         return str(task)
 
     first = give_up("ida")
@@ -448,7 +451,7 @@ def test_axe_finds_nothing_on_any_screen_that_people_with_disabilities_could_not
 ) -> None:
     complaints: list[str] = []
     (task,) = oncekeeper(directory, "submit", "bells.thank", "--body", '{"whom": "hans"}')["ids"]
-    until(lambda: oncekeeper(directory, "task", "show", task)["state"] == "dead", "the task gives up")
+    eventually("the task gives up", lambda: oncekeeper(directory, "task", "show", task)["state"] == "dead")
     link = oncekeeper(directory, "console", "--for", "ann")["link"]
     with browser(complaints) as page:
         page.goto(link)

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.errors import Refused
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 NODES = ("n1", "n2", "n3")
 

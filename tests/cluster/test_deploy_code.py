@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
 from tests.support.cli_shop import ask_nodes
-from tests.support.real_cluster import APP_DIR, RealCluster, eventually
+from tests.support.real_cluster import APP_DIR, RealCluster
 
 NEW = "import os\nos.environ['ONCE_TEST_NEW_APP'] = '1'\n"
 MODULE = "tests/support/real_app.py"

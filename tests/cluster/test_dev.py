@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.dev import MARK
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import APP, command, oncekeeper, show_task, until, write_app
+from tests.support.cli_shop import APP, command, oncekeeper, show_task, write_app
 
 
 class Dev:
@@ -29,7 +30,9 @@ class Dev:
             )
 
     def said(self, text: str, times: int = 1) -> None:
-        until(lambda: self._out.read_text().count(text) >= times, f"{text!r} in:\n{self._out.read_text()}")
+        eventually(
+            f"{text!r} in:\n{self._out.read_text()}", lambda: self._out.read_text().count(text) >= times
+        )
 
     def edit(self, old: str, new: str) -> None:
         (self.folder / "mini.py").write_text(APP.replace(old, new))
@@ -72,7 +75,7 @@ def test_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
     dev.said("is ready")
     hangs = dev.folder / "hangs"
     dev.edit("app = App", f"import time; open({str(hangs)!r}, 'w'); time.sleep(600); app = App")
-    until(hangs.exists, "the new code is imported")
+    eventually("the new code is imported", hangs.exists)
     dev.edit("return a + b", "return a * b")
     dev.said("is ready", 2)
     assert dev.add() == 2

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli_shop import oncekeeper, until
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import oncekeeper
 from tests.support.docs import DOCS
 
 MODEL = """
@@ -82,6 +83,6 @@ def test_a_new_project_that_follows_the_page_packs_its_orders(tmp_path: Path) ->
     oncekeeper(tmp_path, "cluster", "up", "--app", "mysite.tasks:app", "--nodes", "1", "--detach")
     try:
         assert python("-c", REQUESTS) == "[1, 2, 3]"
-        until(lambda: python("-c", STATUSES) == "['packed', 'packed', 'packed']", "all are packed")
+        eventually("all are packed", lambda: python("-c", STATUSES) == "['packed', 'packed', 'packed']")
     finally:
         oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")

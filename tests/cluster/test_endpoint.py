@@ -15,12 +15,13 @@ import playwright
 import pytest
 
 from oncekeeper import Endpoint, GiveUp
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.fetch import find_java, get_jars
 from oncekeeper.context import CurrentTask
 from oncekeeper.endpoint import EndpointError
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.handlers import Running
-from tests.support.cli_shop import oncekeeper, until
+from tests.support.cli_shop import oncekeeper
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "any_language"
 NODE_JS = Path(playwright.__file__).parent / "driver" / "node"
@@ -44,7 +45,7 @@ class PostOffice:
         with self._out.open("wb") as out:
             command = [*self._program, str(self.port), self._letters]
             self._process = subprocess.Popen(command, stdout=out, stderr=out)
-        until(lambda: "listening" in self._out.read_text(), "the server listens", 200)
+        eventually("the server listens", lambda: "listening" in self._out.read_text(), 200)
         self.port = int(re.findall(r"port (\d+)", self._out.read_text())[0])
 
     def kill(self) -> None:

@@ -19,8 +19,9 @@ import pytest
 import sqlalchemy as sa
 from aiosmtpd.controller import Controller
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import free_ports
-from tests.support.cli_shop import oncekeeper, until
+from tests.support.cli_shop import oncekeeper
 from tests.support.docs import DOCS
 from tests.support.postgres import running_postgres
 
@@ -50,7 +51,7 @@ class Web:
 
     def start(self) -> None:
         self._process = subprocess.Popen(self._command, cwd=SHOP)
-        until(self._answers, f"{self.url} answers")
+        eventually(f"{self.url} answers", self._answers)
 
     def kill(self) -> None:
         self._process.kill()
@@ -112,8 +113,10 @@ def test_each_order_is_charged_once_and_has_one_receipt(
                 return Counter(connection.execute(sa.text("SELECT status FROM orders")).scalars())
 
         paid = ORDERS * 9 // 10
-        until(lambda: statuses() == {"paid": paid, "declined": ORDERS - paid}, "all orders are decided", 120)
-        until(lambda: len(set(mailbox.mails)) == paid, "all receipts are sent", 120)
+        eventually(
+            "all orders are decided", lambda: statuses() == {"paid": paid, "declined": ORDERS - paid}, 120
+        )
+        eventually("all receipts are sent", lambda: len(set(mailbox.mails)) == paid, 120)
         counts = oncekeeper(tmp_path, "wait", "--idle", "--timeout", "120")["tasks"]
         assert (counts["executed"], counts["dead"], counts["suspect"]) == (ORDERS + paid, 0, 0)
         with sa.create_engine(f"sqlite:///{tmp_path}/bank.db").connect() as connection:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import SubmitFailed
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 from tests.support.small_disk import fill, mounted
 
 # A restarted node keeps its former work journals until it has testified. If all three restart, they need 163 MiB.

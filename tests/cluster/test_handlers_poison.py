@@ -11,9 +11,10 @@ from collections.abc import Iterator
 import pytest
 from google_crc32c import value as crc32c
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.scenarios.handlers import put_row
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 PARTITIONS = 12
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text
 from tests.support.postgres import running_postgres
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 NOT_US = "pid <> pg_backend_pid()"
 

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, TaskId
 from tests.support.hostile_deeds import ASYNC_DEEDS, DEEDS
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 CROWD = 40  # more than there are threads, so that some wait in the worker
 

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from tests.support.large_app import APP, PDF, send_in_all_ways
 from tests.support.postgres import running_postgres
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url
 
 pytestmark = pytest.mark.nightly

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import create
-from tests.support.cli_shop import oncekeeper, until
+from tests.support.cli_shop import oncekeeper
 
 APP = """
 import os
@@ -49,14 +50,14 @@ def test_each_dead_letter_is_told(step: str, tmp_path: Path, monkeypatch: pytest
         (tmp_path / "tasks.jsonl").write_text("\n".join(lines))
         ids = oncekeeper(tmp_path, "submit", "--file", "tasks.jsonl")["ids"]
         if step:
-            until(lambda: not cluster.running(), "the node dies")
+            eventually("the node dies", lambda: not cluster.running())
             oncekeeper(tmp_path, "cluster", "start", "n1")
 
         def notices() -> set[str]:
             """A notice may run again after the crash, so each counts once."""
             return set(told.read_text().splitlines())
 
-        until(lambda: len({line.split()[0] for line in notices()}) >= TASKS, "all dead letters are told")
+        eventually("all dead letters are told", lambda: len({line.split()[0] for line in notices()}) >= TASKS)
         oncekeeper(tmp_path, "wait", "--idle", "--timeout", "60")
         counts = Counter(line.rpartition(" ")[0] for line in notices())
         assert set(counts) == {f"{task} {number}" for number, task in enumerate(ids)}

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cli_shop import oncekeeper, until
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import oncekeeper
 
 pytestmark = pytest.mark.nightly
 
@@ -74,7 +75,9 @@ class Shop:
     def effects(self, kind: str, count: int) -> list[int]:
         """Waits for so many effects, and returns them in their order."""
         file = self.folder / kind
-        until(lambda: file.exists() and len(file.read_text().split()) >= count, f"{count} effects of {kind}")
+        eventually(
+            f"{count} effects of {kind}", lambda: file.exists() and len(file.read_text().split()) >= count
+        )
         return [int(each) for each in file.read_text().split()]
 
     def counts(self) -> Any:
@@ -107,7 +110,7 @@ def test_a_task_that_waits_for_a_daily_rate_does_not_stop_its_partition(tmp_path
         shop.tasks.nothing.submit_many((n,) for n in range(600_000))
         shop.tasks.code.submit(7)
         assert shop.effects("code", 1) == [7]
-        until(lambda: shop.counts()["executed"] == 600_002, "all but the second newsletter have run")
+        eventually("all but the second newsletter have run", lambda: shop.counts()["executed"] == 600_002)
         assert shop.effects("newsletter", 1) == [0]
 
 
@@ -124,7 +127,7 @@ def test_one_at_a_time_the_oldest_task_of_all_nodes_is_next(shop: Shop) -> None:
         return "Node " in str(oncekeeper(shop.folder, "why", str(handle.id)))
 
     # The last tasks are in different partitions. When they were read, each node has asked for its turn.
-    until(lambda: all(map(is_read, handles[-12:])), "all nodes have read their tasks")
+    eventually("all nodes have read their tasks", lambda: all(map(is_read, handles[-12:])))
     (shop.folder / "go").touch()
     # The first to start was the oldest that a node had read at that moment.
     first, *rest = shop.effects("in_turn", 30)
@@ -136,7 +139,7 @@ def test_a_backlog_under_a_daily_rate_does_not_stop_its_queue(shop: Shop) -> Non
     shop.tasks.newsletter.submit_many(letters)
     shop.tasks.newsletter.options(delay=3).submit_many(letters)
     last = shop.tasks.newsletter.submit(-1)
-    until(lambda: shop.counts()["waiting"] == 500_000, "all newsletters but one wait")
+    eventually("all newsletters but one wait", lambda: shop.counts()["waiting"] == 500_000)
     for n in range(24):
         shop.tasks.code.options(delay=3 * (n % 2) or None).submit(n)
     assert sorted(shop.effects("code", 24)) == list(range(24))

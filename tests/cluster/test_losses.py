@@ -10,8 +10,9 @@ from uuid import uuid4
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
 

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.members import announce, make_files, new_address
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 
 class ChangingCluster(RealCluster):

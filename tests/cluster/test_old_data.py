@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.console.store import Note, Store, View
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import command, oncekeeper, show_task, until, whole_answer
+from tests.support.cli_shop import command, oncekeeper, show_task, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
 
 OLD_DATA = Path(__file__).resolve().parents[1] / "data" / "written-by-107214b.tar.xz"
@@ -56,7 +57,7 @@ def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
         oncekeeper(tmp_path, "submit", "letters.send", "--body", '{"to": "bob"}', "--key", "bob")
         oncekeeper(tmp_path, "submit", "letters.send", "--body", '{"to": "carl"}')
         # Executed are now 302, the suspect, and carl's. The key "bob" is still known, so his does not run again.
-        until(lambda: oncekeeper(tmp_path, "status")["tasks"]["executed"] == 304, "both are executed")
+        eventually("both are executed", lambda: oncekeeper(tmp_path, "status")["tasks"]["executed"] == 304)
         assert show_task(tmp_path, IN_DOUBT)["state"] == "executed"
     finally:
         oncekeeper(tmp_path, "cluster", "down")
@@ -87,7 +88,7 @@ def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
     try:
         counts = told["status"]["tasks"]
         counts["executed"] += 2  # the rows in the outbox
-        until(lambda: oncekeeper(tmp_path, "status")["tasks"] == counts, f"the tasks are {counts}")
+        eventually(f"the tasks are {counts}", lambda: oncekeeper(tmp_path, "status")["tasks"] == counts)
         for question in QUESTIONS[1:]:
             assert differences(told[question], whole_answer(tmp_path, *question.split())) == []
         for then in told["tasks"].values():

@@ -13,9 +13,10 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,8 @@ from typing import Any
 import psutil
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import PORTS_VARIABLE
-from tests.support.cli_shop import until
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = """
@@ -117,11 +117,13 @@ def test_each_task_takes_effect_once_through_a_kill_and_a_restart(user: Nameless
     user.run("queue", "resume", "default")
     submit(0)
     os.kill(node["pid"], signal.SIGKILL)
-    until(lambda: not psutil.pid_exists(node["pid"]), "the node has ended")
+    eventually("the node has ended", lambda: not psutil.pid_exists(node["pid"]))
     user.run("cluster", "restart")
     submit(2)
 
     user.run("submit", "stamps.hang")
-    until(lambda: "stamps.hang" in json.dumps(user.run("suspect", "list")), "the task is killed at its ttr")
+    eventually(
+        "the task is killed at its ttr", lambda: "stamps.hang" in json.dumps(user.run("suspect", "list"))
+    )
     assert user.run("cluster", "down")["stopped"] == ["n1"]
     assert Counter((user.folder / "effects").read_text().split()) == Counter(["0", "1", "2", "3", "hang"])

@@ -13,9 +13,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.node.cluster.directory import open_cluster, read_secret
-from tests.support.cli_shop import command, oncekeeper, until
+from tests.support.cli_shop import command, oncekeeper
 from tests.support.other_systems import MACOS, WINDOWS, environment_of
 
 APP = """
@@ -135,7 +136,7 @@ class Mac(Machine):
             assert self.dev.poll() is None
             return sum("is ready" in line for line in self.lines("out")) >= times
 
-        until(has_said, f"start {times} is ready")
+        eventually(f"start {times} is ready", has_said)
 
     def submit(self, handler: str, **body: str) -> None:
         oncekeeper(self.folder, "submit", handler, "--body", json.dumps(body))
@@ -143,13 +144,13 @@ class Mac(Machine):
     def begin_to_pay(self, name: str) -> psutil.Process:
         """Returns the worker, when it is in the middle of the task."""
         self.submit("shop.pay", name=name)
-        until(lambda: bool(self.lines(f"{name}.pids")), "the task runs")
+        eventually("the task runs", lambda: bool(self.lines(f"{name}.pids")))
         self.started += [psutil.Process(int(pid)) for pid in self.lines(f"{name}.pids")[0].split()]
         return self.started[-3]
 
     def has_executed(self, count: int) -> None:
-        until(
-            lambda: oncekeeper(self.folder, "status")["tasks"]["executed"] == count, f"{count} are executed"
+        eventually(
+            f"{count} are executed", lambda: oncekeeper(self.folder, "status")["tasks"]["executed"] == count
         )
 
 
@@ -223,7 +224,7 @@ def test_on_macos_a_killed_dev_leaves_no_process(mac: Mac) -> None:
     mac.begin_to_pay("cy")
     mac.started += psutil.Process(mac.dev.pid).children(recursive=True)
     mac.dev.kill()
-    until(lambda: all(map(has_ended, mac.started)), "all processes have ended")
+    eventually("all processes have ended", lambda: all(map(has_ended, mac.started)))
     assert mac.lines("effects") == []
 
 
@@ -232,7 +233,7 @@ def test_on_macos_the_work_of_a_paused_node_ends_with_its_lease(mac: Mac) -> Non
     _, node, *_ = mac.begin_to_pay("cy").parents()
     node.suspend()
     try:
-        until(lambda: all(map(has_ended, mac.started)), "the task's processes have ended")
+        eventually("the task's processes have ended", lambda: all(map(has_ended, mac.started)))
     finally:
         node.resume()
     mac.has_executed(1)

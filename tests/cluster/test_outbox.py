@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import signal_holder
-from tests.support.cli_shop import oncekeeper, until
+from tests.support.cli_shop import oncekeeper
 from tests.support.postgres import running_postgres
 
 APP = """
@@ -99,7 +100,7 @@ def test_each_order_that_was_committed_is_charged_once_and_gets_one_receipt(
                     signal_holder(cluster.node_lock(nodes[order_id % len(nodes)]), signal.SIGKILL)
                 with database.connect() as connection:
                     connection.execute(sa.text(CUT))
-        until(lambda: len(ids(database, "receipts")) >= len(committed), "all receipts are sent", 120)
+        eventually("all receipts are sent", lambda: len(ids(database, "receipts")) >= len(committed), 120)
         counts = oncekeeper(tmp_path, "wait", "--idle", "--timeout", "120")["tasks"]
         for table in ("orders", "charges", "receipts"):
             assert ids(database, table) == committed, table

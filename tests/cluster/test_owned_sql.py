@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.bookings import CASES, Shop, expected
 from tests.support.postgres import running_postgres
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 
 @pytest.mark.parametrize(

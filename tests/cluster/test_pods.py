@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
@@ -16,7 +17,6 @@ from oncekeeper.encryption.key_source import id_of_key
 from oncekeeper.node.cluster.addresses import Address
 from tests.support.pods import SESSION_MS, Pods
 from tests.support.postgres import PostgresServer, running_server
-from tests.support.real_cluster import eventually
 from tests.support.real_postgres import log_url
 
 APP = """

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.session.generation import read_mark
 from tests.support.cli_shop import ask_nodes
 from tests.support.postgres import PostgresServer, pooled, running_server
-from tests.support.real_cluster import eventually
 from tests.support.real_postgres import PostgresCluster, log_url
 from tests.support.restored_suite import (
     nodes_go_back_and_the_log_does_not,

@@ -12,7 +12,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.support.cli_shop import oncekeeper, until
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import oncekeeper
 from tests.support.postgres import add_guest, pooled, running_server
 
 APP = """
@@ -81,7 +82,7 @@ def commits_hang(admin: str) -> Iterator[None]:
             return "shop" in hanging(admin)  # this write, and not one of the node
 
         try:
-            until(is_in_force, "the server has read its settings")
+            eventually("the server has read its settings", is_in_force)
             yield
         finally:
             db.execute("ALTER SYSTEM RESET synchronous_standby_names")
@@ -125,20 +126,20 @@ def test_the_application_keeps_its_settings_tables_and_connections_and_does_not_
                 copied = column(url, "SELECT sum(count) FROM oncekeeper.attempts WHERE ending = 'done'")
                 return copied == [count]
 
-            until(
-                lambda: column(url, "SELECT to_regclass('oncekeeper_outbox')") != [None],
+            eventually(
                 "the outbox is there",
+                lambda: column(url, "SELECT to_regclass('oncekeeper_outbox')") != [None],
             )
             for order_id in range(1, 11):
                 order(order_id)
-            until(lambda: are_charged(10), "the history has the first tasks")
+            eventually("the history has the first tasks", lambda: are_charged(10))
             oncekeeper(tmp_path, "task", "list")
 
             with ThreadPoolExecutor() as threads, commits_hang(admin):
                 late = [threads.submit(order, 11)]
-                until(lambda: hanging(admin).count("shop") == 2, "a commit of the application hangs")
+                eventually("a commit of the application hangs", lambda: hanging(admin).count("shop") == 2)
                 late.append(threads.submit(charge.submit, 12))
-                until(lambda: "oncekeeper" in hanging(admin), "a commit of ours hangs")
+                eventually("a commit of ours hangs", lambda: "oncekeeper" in hanging(admin))
                 hasty = (
                     "SET LOCAL synchronous_commit = local",
                     "SET LOCAL lock_timeout = '10s'",
@@ -148,7 +149,7 @@ def test_the_application_keeps_its_settings_tables_and_connections_and_does_not_
                     order(order_id, *hasty)
             for each in late:
                 each.result()
-            until(lambda: are_charged(20), "the history has all tasks")
+            eventually("the history has all tasks", lambda: are_charged(20))
             if way == "direct":
                 # As the manual says: 3 for the node's log, 2 for its history, its worker, and this program.
                 ours = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'oncekeeper%'"

@@ -14,9 +14,9 @@ from typing import Any
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.cli_shop import until
 from tests.support.docs import DOCS
 from tests.support.hosts import Hosts
 from tests.support.postgres import running_server
@@ -140,8 +140,8 @@ def test_the_history_of_an_existing_cluster_is_copied_and_searched(
 
     assert any("nodes run" in line for line in terminal.start(up).stdout or ())
     has_tables = "SELECT to_regclass('oncekeeper.attempts')"
-    until(lambda: database.execute("shop", has_tables) != [(None,)], "the tables are there")
-    until(lambda: counted() == (10, 3), "what the files had is copied")
+    eventually("the tables are there", lambda: database.execute("shop", has_tables) != [(None,)])
+    eventually("what the files had is copied", lambda: counted() == (10, 3))
     terminal.run("oncekeeper cluster down")
 
     # 75 days pass, and the files forget.
@@ -194,5 +194,5 @@ def test_three_machines_are_upgraded_in_turn_while_tasks_run(database: Database,
     for machine in machines:
         machine.send(walk_s=3)
         machine.run(finish)
-    until(lambda: each("ledger_version") == [NEWEST] * 3, "the new rules apply", 120)
+    eventually("the new rules apply", lambda: each("ledger_version") == [NEWEST] * 3, 120)
     machines[0].each_letter_was_sent_once(*machines[1:])

@@ -19,12 +19,13 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.supervisor import child_environment
 from tests.support.powerloss import PowerLossRecorder, Recording
-from tests.support.real_cluster import WAIT_S, RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 from tests.support.real_submit import heard_of
 
 HANDLERS = ("once", "reckon", "drift")

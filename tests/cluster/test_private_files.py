@@ -8,12 +8,12 @@ import sys
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.cluster.directory import free_ports, read_secret
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import until
 
 APP = """
 from pathlib import Path
@@ -79,8 +79,8 @@ def test_nobody_else_can_read_a_nodes_files_but_those_that_handlers_make(
     )
     made = tmp_path / "made"
     try:
-        until(lambda: submitted(f"http://127.0.0.1:{http}", made), "the node takes a task")
-        until(made.exists, "the task has run")
+        eventually("the node takes a task", lambda: submitted(f"http://127.0.0.1:{http}", made))
+        eventually("the task has run", made.exists)
     finally:
         node.terminate()
         assert node.wait(30) == 0

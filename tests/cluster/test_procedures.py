@@ -17,9 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import command, oncekeeper, until
+from tests.support.cli_shop import command, oncekeeper
 from tests.support.postgres import running_postgres
 from tests.support.procedures import procedure
 
@@ -160,7 +161,7 @@ def test_the_service_lets_a_long_task_finish_stays_down_and_makes_no_new_cluster
         try:
             assert any(b"nodes run" in line for line in service.stderr or ())
             submit(tmp_path, 0, 35)  # longer than a supervisor waits for a node that shows no life
-            until((tmp_path / "began-0").exists, "the task runs")
+            eventually("the task runs", (tmp_path / "began-0").exists)
             assert oncekeeper(tmp_path, "cluster", "down")["killed"] == []
             assert service.wait(60) == 0
         finally:

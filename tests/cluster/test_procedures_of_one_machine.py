@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli_shop import until
+from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.hosts import Hosts
 from tests.support.procedures import follow, procedure
 
@@ -72,7 +72,7 @@ class Machine:
         """Returns the version of the application that runs a new task."""
         self.submit()
         number = str(self._submitted - 1)
-        until(lambda: number in self._effects.read_text().split()[::2], "the task has run")
+        eventually("the task has run", lambda: number in self._effects.read_text().split()[::2])
         return dict(map(str.split, self._effects.read_text().splitlines()))[number]
 
     def each_task_ran_once(self) -> None:
@@ -122,7 +122,7 @@ def test_tasks_are_encrypted_and_the_key_is_changed(machine: Machine) -> None:
     new, listing, use, drop = procedure("operate/encryption.md", "Changing the key")
     said += machine.work([new])
     old, key = re.findall(r"has the new key (\w+)", "".join(said))
-    until(lambda: re.search(rf"{key} .*n1, n2, n3", machine.run(listing)), "all nodes have the new key")
+    eventually("all nodes have the new key", lambda: re.search(rf"{key} .*n1, n2, n3", machine.run(listing)))
     machine.work([use.replace("KEY", key)])
     # The page says "weeks later": the log still has tasks that need the old key.
     assert "is still needed by" in machine.hosts.run(1, *drop.replace("OLD", old).split(), expect=1)

@@ -16,10 +16,10 @@ from typing import Any
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text, keyed_id
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.session.generation import HORIZON_MS, LEASE_MS
-from tests.support.cli_shop import until
 from tests.support.hosts import Hosts
 from tests.support.postgres import running_postgres
 from tests.support.procedures import follow, procedure
@@ -98,7 +98,7 @@ def effects(hosts: Hosts) -> Counter[str]:
 
 def pay(hosts: Hosts, number: int, *some: str) -> None:
     hosts.run(number, "python", "-c", SUBMIT, *some)
-    until(lambda: all(effects(hosts)[name] for name in some), "all have taken effect")
+    eventually("all have taken effect", lambda: all(effects(hosts)[name] for name in some))
 
 
 def lose(hosts: Hosts, *numbers: int, meanwhile: Callable[[], None]) -> None:
@@ -111,7 +111,7 @@ def lose(hosts: Hosts, *numbers: int, meanwhile: Callable[[], None]) -> None:
     hosts.run(1, "python", "-c", SUBMIT, *names("limited"))
     meanwhile()
     past_s = time.time() + 2 * HORIZON_MS / 1000
-    until(lambda: time.time() > past_s, "the horizon of the last claim has passed")
+    eventually("the horizon of the last claim has passed", lambda: time.time() > past_s)
     for number in numbers:
         hosts.plug(number, is_in=False)
 
@@ -121,11 +121,13 @@ def all_ran_once(hosts: Hosts, number: int, returning: tuple[int, ...], more: li
         hosts.plug(old, is_in=True)
     hosts.run(number, "oncekeeper", "queue", "resume", "later")
     waited = [*names("paused"), *names("limited"), *names("outage")]
-    until(lambda: all(effects(hosts)[name] for name in waited), "the tasks that waited have run")
+    eventually("the tasks that waited have run", lambda: all(effects(hosts)[name] for name in waited))
     pay(hosts, number, *names("before"), *names("outage"), *names("after"))
     former = [open_cluster(hosts.folder(old) / "oncekeeper-data") for old in returning]
     # The last one may have no majority any more. Then it cannot know that its ledger is complete, and only waits.
-    until(lambda: sum(len(each.running()) for each in former) < 2, "the old nodes have lost their majority")
+    eventually(
+        "the old nodes have lost their majority", lambda: sum(len(each.running()) for each in former) < 2
+    )
     hosts.run(number, "oncekeeper", "wait", "--idle", "--timeout", "60")
     assert effects(hosts) == Counter(["running", *names("before"), *waited, *more, *names("after")])
     assert json.loads(hosts.run(number, "oncekeeper", "status", "--json"))["held"] == 1
@@ -144,10 +146,10 @@ def test_after_two_of_three_hosts_are_lost_three_commands_suffice(hosts: Hosts) 
 
     def overtake_a_retry() -> None:
         hosts.run(1, "python", "-c", SUBMIT, "flaky-retry")
-        until(lambda: shown()["state"] == "delayed", "the first attempt has failed")
+        eventually("the first attempt has failed", lambda: shown()["state"] == "delayed")
         old_s = time.time() + (LEASE_MS + 3000) / 1000
         pay(hosts, 1, *names("flaky"))
-        until(lambda: time.time() > old_s, "it has failed some time ago")
+        eventually("it has failed some time ago", lambda: time.time() > old_s)
 
     lose(hosts, 2, 3, meanwhile=overtake_a_retry)
     for asking in (("attention",), ("status",)):
@@ -176,7 +178,9 @@ def test_a_backup_is_recovered_at_another_address(hosts: Hosts, port: int, tmp_p
         pay(hosts, 1, *names("behind"))
         count = "SELECT coalesce(sum(count), 0) FROM history.attempts WHERE ending = 'done'"
         with psycopg.connect(host="127.0.0.1", port=port, user="postgres", autocommit=True) as db:
-            until(lambda: db.execute(count).fetchall() == [(2 * len(names("")),)], "the history has them")
+            eventually(
+                "the history has them", lambda: db.execute(count).fetchall() == [(2 * len(names("")),)]
+            )
 
     lose(hosts, 1, 2, 3, meanwhile=finish_behind_tasks_that_wait)
     commands = [

@@ -15,12 +15,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.starting import bring_down
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import lock_holder
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.cli_shop import until
 from tests.support.postgres import running_postgres
 from tests.support.real_postgres import log_url
 from tests.support.releases import FIRST, LAST, ROOT, TODAY, Installation, build_wheel
@@ -48,12 +48,16 @@ class Shop(Installation):
             (self.project / "first-release").touch()
         self.says("cluster", "up", "--app", "upgraded_app:app", "--detach", *flags)
         self.start_program("former")
-        until(lambda: "former-0-shop.second_try" in self.lines("effects"), "the former release runs tasks")
+        eventually(
+            "the former release runs tasks", lambda: "former-0-shop.second_try" in self.lines("effects")
+        )
 
     def start_program(self, name: str) -> None:
         command = [self.python, "upgraded_app.py", name]
         self.programs[name] = subprocess.Popen(command, cwd=self.project, env=self.environment)
-        until(lambda: bool(self.lines(name)) or self.programs[name].poll() is not None, f"{name} submits")
+        eventually(
+            f"{name} submits", lambda: bool(self.lines(name)) or self.programs[name].poll() is not None
+        )
 
     def lines(self, name: str) -> list[str]:
         file = self.project / f"{name}.txt"
@@ -68,12 +72,12 @@ class Shop(Installation):
     def kill(self, node: str) -> None:
         killed = self.pid(node)
         os.kill(killed, signal.SIGKILL)
-        until(lambda: self.pid(node) not in (0, killed), f"the supervisor starts {node} again")
-        until(lambda: self.each("takes_work") == [True] * 3, "all nodes take work")
+        eventually(f"the supervisor starts {node} again", lambda: self.pid(node) not in (0, killed))
+        eventually("all nodes take work", lambda: self.each("takes_work") == [True] * 3)
 
     def finish(self) -> None:
         self.says("cluster", "upgrade", "--finish")
-        until(lambda: self.each("ledger_version") == [NEWEST] * 3, "the new rules apply", 120)
+        eventually("the new rules apply", lambda: self.each("ledger_version") == [NEWEST] * 3, 120)
 
     def retry_what_old_workers_could_not_submit(self) -> None:
         """An old worker that first submits after the install looks for modules that are gone. The page says what
@@ -90,7 +94,7 @@ class Shop(Installation):
         )
         expected = Counter({line for name in self.programs for line in self.lines(name)})
         self.says("wait", "--idle", "--timeout", "120")
-        until(lambda: self.ask("status")["tasks"]["suspect"] == 0, "checks have answered")
+        eventually("checks have answered", lambda: self.ask("status")["tasks"]["suspect"] == 0)
         self.retry_what_old_workers_could_not_submit()
         self.says("wait", "--idle", "--timeout", "120")
         effects = Counter(self.lines("effects"))
@@ -169,6 +173,6 @@ def test_nodes_that_lose_their_workers_after_the_install_are_upgraded_all_the_sa
         for worker in psutil.Process(shop.pid(node)).children():
             worker.kill()
     rounds = len(shop.lines("former"))
-    until(lambda: len(shop.lines("former")) > rounds + 100, "more tasks were submitted")
+    eventually("more tasks were submitted", lambda: len(shop.lines("former")) > rounds + 100)
     shop.says("cluster", "upgrade")
     shop.count_effects()

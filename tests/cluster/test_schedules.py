@@ -6,9 +6,10 @@ from collections import Counter
 from datetime import datetime
 from pathlib import Path
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.leader.schedule_firer import firing_id
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 EVERY_MS = 200
 

@@ -12,8 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from oncekeeper.chaos.harness.strangers import crowd
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.strike_and_heal import Faults
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
 FENCED = "no heartbeat was confirmed in time"

@@ -14,13 +14,14 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.connection.discovery import find_cluster, role_token, tls_context
 from oncekeeper.node.cluster.directory import create, open_cluster
 from oncekeeper.node.cluster.locks import is_held, lock_holder
 from oncekeeper.node.cluster.supervisor import child_environment
 from tests.cluster.test_console_browser import PATIENCE_MS, chromium
-from tests.support.cli_shop import ask_nodes, command, oncekeeper, show_task, until, whole_answer, write_app
+from tests.support.cli_shop import ask_nodes, command, oncekeeper, show_task, whole_answer, write_app
 from tests.support.postgres import running_postgres
 from tests.support.prometheus import asked_metrics
 from tests.support.real_postgres import log_url
@@ -94,7 +95,7 @@ def test_a_dead_letter_is_found_and_tried_again(shared):
     (found,) = whole_answer(shared, "task", "list", "--state", "dead")["tasks"]
     assert (found["id"], found["handler"]) == (task_id, "mini.fail")
     assert oncekeeper(shared, "task", "retry", task_id)["outcome"] == "revived"
-    until(lambda: len(ended(shared, task_id)["attempts"]) == 2, "it was tried again")
+    eventually("it was tried again", lambda: len(ended(shared, task_id)["attempts"]) == 2)
 
 
 def test_a_paused_queue_is_consumed_again_after_resume(shared):
@@ -102,7 +103,9 @@ def test_a_paused_queue_is_consumed_again_after_resume(shared):
     (task_id,) = oncekeeper(shared, "submit", "mini.add", "--body", '{"a": 1, "b": 2}')["ids"]
     # If a node answers too late, all that it has not committed counts as waiting.
     wait = "wait", "--idle", "--timeout", "0.3"
-    until(lambda: ": 1 waiting" in oncekeeper(shared, *wait, expect=1)["error"], "the wait names the task")
+    eventually(
+        "the wait names the task", lambda: ": 1 waiting" in oncekeeper(shared, *wait, expect=1)["error"]
+    )
     oncekeeper(shared, "queue", "resume", "default")
     assert ended(shared, task_id)["state"] == "executed"
 
@@ -139,7 +142,7 @@ def leader(folder):
         found[:] = [row["node"] for row in whole_answer(folder, "nodes")["nodes"] if row["role"] == "leader"]
         return len(found) == 1
 
-    until(is_known, "one node leads")
+    eventually("one node leads", is_known)
     return found[0]
 
 
@@ -148,13 +151,13 @@ def kill_and_await(folder, node):
     cluster = open_cluster(folder / "oncekeeper-data")
     killed = cluster.running()[node]
     os.kill(killed, signal.SIGKILL)
-    until(lambda: cluster.running().get(node, killed) != killed, f"{node} is another process")
+    eventually(f"{node} is another process", lambda: cluster.running().get(node, killed) != killed)
 
     def takes_work_again():
         rows = {row["node"]: row for row in oncekeeper(folder, "nodes")["nodes"]}
         return rows[node]["up"] and rows[node]["pid"] != killed and rows[node]["takes_work"]
 
-    until(takes_work_again, f"{node} takes work")
+    eventually(f"{node} takes work", takes_work_again)
 
 
 @pytest.mark.nightly
@@ -272,7 +275,9 @@ def test_nodes_are_added_replaced_and_removed_and_the_last_one_stays(folder):
     assert run("add")["node"] == "n2"
     members = run("replace", "n1")
     assert (members["node"], [row["node"] for row in members["members"]]) == ("n3", ["n2", "n3"])
-    until(lambda: all(row.get("takes_work") for row in oncekeeper(folder, "nodes")["nodes"]), "n3 takes work")
+    eventually(
+        "n3 takes work", lambda: all(row.get("takes_work") for row in oncekeeper(folder, "nodes")["nodes"])
+    )
     assert run("remove", "n2")["removed"] == ["n1", "n2"]
     assert run("remove", "n3", expect=1)["error"].startswith("node=n3 is the last one that votes")
     assert run("add", "10.0.0.9", expect=2)["error"].startswith("log=embedded is a file on one machine")
@@ -284,7 +289,7 @@ def test_without_restart_a_killed_node_is_started_by_hand(folder):
     up(folder, "--no-restart")
     cluster = open_cluster(folder / "oncekeeper-data")
     os.kill(cluster.running()["n3"], signal.SIGKILL)
-    until(lambda: not is_held(cluster.node_lock("n3")), "n3 is gone")
+    eventually("n3 is gone", lambda: not is_held(cluster.node_lock("n3")))
     rows = {row["node"]: row for row in oncekeeper(folder, "nodes")["nodes"]}
     assert (rows["n3"]["up"], len(rows)) == (False, 3)
     started = oncekeeper(folder, "cluster", "start", "n3")

@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import exists, open_cluster
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import command, until
+from tests.support.cli_shop import command
 from tests.support.ctrl_c import listen_to_ctrl_c
 
 
@@ -36,17 +37,19 @@ def test_an_interrupted_demo_leaves_nothing_running(tmp_path, number):
     home = tmp_path / "demo"
     demo = start("--orders", "100000", "--json", "--dir", str(home), stdout=subprocess.DEVNULL)
     try:
-        until(lambda: exists(home / "cluster"), "the cluster is made")
+        eventually("the cluster is made", lambda: exists(home / "cluster"))
         cluster = open_cluster(home / "cluster")
-        until(lambda: len(cluster.running()) == 3, "three nodes run")
+        eventually("three nodes run", lambda: len(cluster.running()) == 3)
         pids = list(cluster.running().values())
         demo.send_signal(number)
         demo.wait(60)
         # After SIGKILL the supervisor is told by the kernel, and drains the nodes by itself.
-        until(lambda: not cluster.running(), f"the nodes {pids} have stopped")
+        eventually(f"the nodes {pids} have stopped", lambda: not cluster.running())
         assert demo.returncode == (-signal.SIGKILL if number == signal.SIGKILL else 130)
     finally:
         demo.kill()
         demo.wait()
     # A node that has let go of its lock takes a moment to end.
-    until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids), f"the processes {pids} have ended")
+    eventually(
+        f"the processes {pids} have ended", lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids)
+    )

@@ -11,13 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.cli.program import run
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.tls import load_tls
 from oncekeeper.raft.messages import Hello, encode
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 
 def ready(cluster: RealCluster) -> bool:

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.toxiproxy import DOWN, UP, Proxy, Toxiproxy
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.output import CliError
 from tests.support.postgres import running_server
-from tests.support.real_cluster import APP_DIR, eventually
+from tests.support.real_cluster import APP_DIR
 from tests.support.real_postgres import PostgresCluster
 from tests.support.served_cluster import Load
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 FORMER = {"ledger_version_max": NEWEST - 1}
 

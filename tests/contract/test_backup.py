@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.log.embedded.copying import add_new_tasks, copy_database
 from oncekeeper.log.embedded.log import open_log
@@ -16,7 +17,6 @@ from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.snapshot_store import SnapshotStore
 from tests.support.log_suite import keyed, run
-from tests.support.real_cluster import eventually
 
 CLUSTER = "ab" * 16
 

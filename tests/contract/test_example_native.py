@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import Printed
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.foreign_code import c_library, java_classes, rust_library
-from tests.support.worker_pool import bench, body, until
+from tests.support.worker_pool import bench, body
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 DEADLY_RENAME = """
@@ -70,7 +71,7 @@ async def test_what_a_library_prints_is_shown_at_once(
         def told() -> list[str]:
             return [each.line.text for each in it.events if isinstance(each, Printed)]
 
-        await until(lambda: "task 1" in told(), "the line comes while the worker lives")
+        await eventually_async("the line comes while the worker lives", lambda: "task 1" in told())
 
 
 @pytest.mark.parametrize(("build", "application"), [(in_c, "native"), (in_rust, "native"), (in_java, "java")])

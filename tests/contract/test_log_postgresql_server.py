@@ -12,6 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import RUN, Deferral
 from oncekeeper.log.plugins import LogAddress, plugin_of
@@ -22,7 +23,6 @@ from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
 from tests.support.log_suite import NOW_MS, ids_in, keyed, run
 from tests.support.postgres import CommitProxy, PostgresServer, end_connection, pooled, running_server, spoils
-from tests.support.real_cluster import eventually
 from tests.support.real_postgres import log_url
 
 ALL = 10**6, 10**9

@@ -29,13 +29,13 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, UnknownTask
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.message.times import wall_ms
 from oncekeeper.sql import outbox
 from oncekeeper.sql.outbox import TABLE
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
-from tests.support.real_cluster import eventually
 
 Ask = Callable[[Any], object]  # submits a task in a transaction
 Way = Callable[[str, Ask, bool], None]

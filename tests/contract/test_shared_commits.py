@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from oncekeeper import InvalidTask, KeyConflict, SubmitFailed, UnknownSubmit
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import as_named
 from oncekeeper.delivery import committer, writer_link
 from oncekeeper.delivery import writer_protocol as protocol
@@ -25,7 +26,6 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.writer import starter
 from tests.support.log_cluster import CLUSTER_ID
 from tests.support.log_suite import run
-from tests.support.real_cluster import eventually
 from tests.support.shared_commits import Shop, listening, own_writes, played_writer, shop, writer
 
 __all__ = ["shop", "writer"]

@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 
 from oncekeeper import SubmitFailed, TimeIsUp
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.delivery import writer_link
 from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.errors import LogUnusable
@@ -22,7 +23,6 @@ from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.embedded.plugin import EmbeddedPlugin
 from tests.support.log_cluster import CLUSTER_ID
 from tests.support.log_suite import run
-from tests.support.real_cluster import eventually
 from tests.support.shared_commits import listening, own_writes, played_writer, shop, writer
 
 __all__ = ["shop", "writer"]

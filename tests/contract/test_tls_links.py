@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.cluster.certs import issue
 from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.raft.messages import FRAME_BYTES_MAX, AppendEntries, Hello, Message, StaleTerm, encode
@@ -18,7 +19,7 @@ from oncekeeper.raft.transport.connection import ROLE
 from oncekeeper.raft.transport.tls import client_context, server_context
 from oncekeeper.raft.transport.transport import LinkTimings, Transport
 from tests.support import links
-from tests.support.links import CLUSTER, eventually, running, two
+from tests.support.links import CLUSTER, running, two
 from tests.support.tls_certs import authority, contexts, issue_at, long_ago, to_come
 
 QUICK = LinkTimings(connect_ms=300, handshake_ms=1000, ping_ms=200, idle_ms=1000, retry_ms_max=50)
@@ -69,11 +70,13 @@ async def test_frames_of_any_size_pass_both_ways_in_order(files: CertFiles):
     sizes = (1, 16_383, 16_384, 16_385, 300_000, FRAME_BYTES_MAX - 100)
     sent: list[Message] = [AppendEntries(1, 0, 0, 0, [(1, b"x" * size)], False) for size in sizes]
     async with running(one, other):
-        await eventually(lambda: one.has_room("n2") and other.has_room("n1"))
+        await eventually_async("the link is up", lambda: one.has_room("n2") and other.has_room("n1"))
         for message in sent:
             assert one.send("n2", message)
             assert other.send("n1", message)
-        await eventually(lambda: len(heard(one)) == len(heard(other)) == len(sent))
+        await eventually_async(
+            "all messages arrive", lambda: len(heard(one)) == len(heard(other)) == len(sent)
+        )
         assert (heard(one), heard(other)) == (sent, sent)
         assert (one.refused, other.refused, one.strangers) == ({}, {}, 0)
 
@@ -90,9 +93,9 @@ async def test_nothing_of_what_is_said_can_be_read_on_the_path(files: CertFiles)
     async with path_to(ports["n1"], tap) as path:
         other = make("n2", ports | {"n1": path}, contexts(files, "n2"))
         async with running(one, other):
-            await eventually(lambda: other.has_room("n1"))
+            await eventually_async("the link is up", lambda: other.has_room("n1"))
             other.send("n1", AppendEntries(1, 0, 0, 0, [(1, b"a secret of the user" * 10)], False))
-            await eventually(lambda: heard(one))
+            await eventually_async("the message arrives", lambda: heard(one))
     assert tapped
     assert b"a secret of" not in b"".join(tapped)
     assert CLUSTER.encode() not in b"".join(tapped)  # who we are is not told before the handshake either
@@ -123,7 +126,7 @@ async def test_a_dialler_without_its_own_good_certificate_is_refused_and_counted
     one = make("n1", ports, contexts(files, "n1"))
     other = make("n2", ports, wrong(kind, "n2", tmp_path, files))
     async with running(one, other):
-        await eventually(lambda: one.refused[kind] >= 2)
+        await eventually_async("it is refused twice", lambda: one.refused[kind] >= 2)
     assert set(one.refused) == {kind}
     assert one.strangers >= 2
     assert ups(one, other) == 0
@@ -137,7 +140,7 @@ async def test_an_acceptor_without_its_own_good_certificate_hears_not_one_word(
     dialler = make("n2", ports, contexts(files, "n2"))
     acceptor = make("n1", ports, wrong(kind, "n1", tmp_path, files))
     async with running(acceptor, dialler):
-        await eventually(lambda: dialler.refused[kind] >= 2)
+        await eventually_async("it is refused twice", lambda: dialler.refused[kind] >= 2)
     assert set(dialler.refused) == {kind}
     assert dialler.strangers == 0  # it was us who dialled
     assert ups(dialler, acceptor) == 0
@@ -154,7 +157,7 @@ async def test_a_plain_acceptor_is_not_spoken_to(files: CertFiles):
     server = await asyncio.start_server(plain, "127.0.0.1", ports["n1"])
     other = make("n2", ports, contexts(files, "n2"))
     async with running(other):
-        await eventually(lambda: other.refused["plain_text"])
+        await eventually_async("it is refused", lambda: other.refused["plain_text"])
         first = await heard.get()
     server.close()
     assert first[0] == 22  # a TLS handshake, and so no Hello of ours
@@ -166,7 +169,7 @@ async def test_a_certificate_alone_does_not_let_in_who_lacks_the_secret(files: C
     one = make("n1", ports, contexts(files, "n1"))
     other = make("n2", ports, contexts(files, "n2"), secret=b"t" * 32)
     async with running(one, other):
-        await eventually(lambda: other.refused["bad_secret"] >= 2)
+        await eventually_async("it is refused twice", lambda: other.refused["bad_secret"] >= 2)
         assert ups(one, other) == 0
 
 
@@ -184,7 +187,7 @@ async def test_a_client_without_certificate_or_of_an_old_tls_is_refused(files: C
                 )
                 writer.write(encode(Hello(CLUSTER, "n2", ROLE, "n1", b"n" * 32)))
                 assert await reader.read() == b""
-            await eventually(lambda reason=reason: one.refused[reason] == 1)
+            await eventually_async("it is refused", lambda reason=reason: one.refused[reason] == 1)
 
 
 @pytest.mark.parametrize("cut_at", [0, 1, 5, 100, 600])
@@ -220,10 +223,10 @@ async def test_a_bit_changed_on_the_path_ends_the_link_and_reaches_nobody(files:
         other = make("n2", ports | {"n1": path}, contexts(files, "n2"))
         async with running(one, other):
             # n1 counts the link only after the last message of the handshake. That one must arrive unchanged.
-            await eventually(lambda: ups(one) == 1 and other.has_room("n1"))
+            await eventually_async("the link is up", lambda: ups(one) == 1 and other.has_room("n1"))
             flips.set()
             other.send("n1", StaleTerm(77))
-            await eventually(lambda: ups(one) == 2)
+            await eventually_async("the link is up again", lambda: ups(one) == 2)
             assert StaleTerm(77) not in heard(one)
 
 
@@ -234,7 +237,7 @@ async def test_a_node_takes_a_renewed_certificate_of_a_peer_without_a_restart_of
         for turn in (1, 2):
             other = make("n2", ports, contexts(files, "n2"))
             async with running(other):
-                await eventually(lambda turn=turn: ups(one) == turn)
+                await eventually_async("the link is up again", lambda turn=turn: ups(one) == turn)
             issue(files, CLUSTER, "n2", (), replace=True)
 
 
@@ -252,4 +255,4 @@ async def test_the_authority_can_be_changed_one_node_at_a_time(tmp_path: Path, f
         ports = two()
         one, other = make("n1", ports, seen(one_has, "n1")), make("n2", ports, seen(other_has, "n2"))
         async with running(one, other):
-            await eventually(lambda one=one: one.has_room("n2"))
+            await eventually_async("the link is up", lambda one=one: one.has_room("n2"))

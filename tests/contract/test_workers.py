@@ -13,6 +13,7 @@ import msgspec
 import pytest
 import uvloop
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
@@ -30,7 +31,6 @@ from tests.support.worker_pool import (
     ended_workers,
     is_running,
     lines,
-    until,
 )
 
 DONE, RAISED, INVALID = Ended.DONE, Ended.RAISED, Ended.INVALID
@@ -85,7 +85,9 @@ async def test_quick_tasks_of_a_quick_handler_do_not_wait_behind_one_that_blocks
     first = it.submit("bad.wait_for", [quick, quick, blocked, quick, blocked, quick, quick])
     second = it.submit("bad.wait_for", [quick] * 100)
     assert len(await it.ends(second, 100)) == 100
-    await until(lambda: len(it.ended.get(first, {})) == 5, "the quick tasks of the first work are told")
+    await eventually_async(
+        "the quick tasks of the first work are told", lambda: len(it.ended.get(first, {})) == 5
+    )
     assert sorted(it.ended[first]) == [0, 1, 3, 5, 6]
     alone = it.submit("bad.wait_for", [blocked])
     assert await it.states("bad.wait_for", quick) == [DONE]
@@ -141,7 +143,7 @@ async def test_results_of_io_tasks_come_in_several_frames_too(it: Bench) -> None
 
 async def test_what_handlers_print_becomes_lines_with_the_task_and_never_frames(it: Bench) -> None:
     assert [end.ended for end in await it.run("bad.chatter", body(lines=2000), start=42)] == [DONE]
-    await until(lambda: any("dropped" in line for _, line in printed(it)), "the flood is cut")
+    await eventually_async("the flood is cut", lambda: any("dropped" in line for _, line in printed(it)))
     found = printed(it)
     assert ("42", "to standard output") in found
     assert ("42", "to standard error") in found
@@ -154,7 +156,7 @@ def test_what_handlers_log_reaches_the_node_with_task_handler_and_attempt(tmp_pa
     async def act(app: str, handler: str, count: int) -> list[PrintedLine]:
         async with bench(tmp_path / handler, app=app) as it:
             await it.run(handler, body(order=7), start=42)
-            await until(lambda: len(printed(it)) == count, f"{count} lines")
+            await eventually_async(f"{count} lines", lambda: len(printed(it)) == count)
             return [event.line for event in it.events if isinstance(event, Printed)]
 
     about = {"task": "42", "attempt": 1, "fence": 5}
@@ -216,7 +218,9 @@ async def test_more_is_validated_than_fits_a_frame_and_nobody_else_hears_the_ans
         found = await it.pools.questions.validate("bad.double", bodies)
         assert found is not None
         assert found[0] == 30
-        await until(lambda: not any(worker.tasks for worker in it.pools.stats().workers), "all is told")
+        await eventually_async(
+            "all is told", lambda: not any(worker.tasks for worker in it.pools.stats().workers)
+        )
         # The coordinator knows nothing of these works. A report of one would stop the node.
         assert it.reports == []
 
@@ -238,7 +242,7 @@ def test_the_pools_run_on_uvloop(tmp_path: Path) -> None:
             assert await it.states("bad.async_which", b"{}") == [DONE]
             assert await it.states("bad.leave", body(how="kill")) == [CRASHED]
             assert await it.states("bad.chatter", body(lines=1)) == [DONE]
-            await until(lambda: printed(it), "it printed")
+            await eventually_async("it printed", lambda: printed(it))
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(act())
@@ -271,7 +275,7 @@ async def test_coroutines_run_side_by_side(it: Bench, tmp_path: Path) -> None:
 
 async def test_cpu_work_goes_to_all_workers(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", cpu_workers=2) as it:
-        await until(lambda: it.pools.slots("cpu") == 2, "both workers are ready")
+        await eventually_async("both workers are ready", lambda: it.pools.slots("cpu") == 2)
         numbers = [
             it.submit("bad.effect", [body(path=str(tmp_path / "e"), n=n, pause_s=0.2)]) for n in range(2)
         ]
@@ -308,7 +312,7 @@ async def test_kill_all_kills_what_runs_and_reports_it_in_doubt(tmp_path: Path) 
     async with bench(tmp_path / "work") as it:
         effects = tmp_path / "effects"
         number = it.submit("bad.hold_interpreter_long", [body(path=str(effects))])
-        await until(lambda: lines(effects), "it runs")
+        await eventually_async("it runs", lambda: lines(effects))
         it.pools.kill_all()
         assert [end.ended for end in await it.ends(number, 1)] == [CRASHED]
         assert not is_running(int(lines(effects)[0]))
@@ -337,7 +341,7 @@ async def test_stop_lets_running_tasks_end_within_the_grace(tmp_path: Path) -> N
     async with bench(tmp_path / "work") as it:
         effects = tmp_path / "effects"
         number = it.submit("bad.effect", [body(path=str(effects), n=1, pause_s=0.3)])
-        await until(lambda: lines(effects), "it runs")
+        await eventually_async("it runs", lambda: lines(effects))
         await it.pools.stop(grace_s=30)
         assert it.ended[number][0].ended is DONE
 
@@ -379,12 +383,12 @@ async def test_workers_that_fail_to_start_later_are_tried_again_ever_more_slowly
     async with bench(tmp_path / "work", app="fragile:app", restart_delay_s=0.05) as it:
         source.write_text("raise RuntimeError('half deployed')\n")
         it.submit("f.die", [b"{}"])
-        await until(lambda: len(failures(it)) >= 3, "three attempts")
+        await eventually_async("three attempts", lambda: len(failures(it)) >= 3)
         found = failures(it)
         assert "half deployed" in found[0].error
         assert [failure.retry_s for failure in found[:3]] == [0.05, 0.1, 0.2]
         source.write_text(good)
-        await until(lambda: it.pools.slots("io"), "it is mended")
+        await eventually_async("it is mended", lambda: it.pools.slots("io"))
 
 
 async def test_work_beyond_the_bounds_is_refused(it: Bench) -> None:

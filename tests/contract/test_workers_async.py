@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.hostile_deeds import ASYNC_DEEDS
-from tests.support.worker_pool import bench, body, lines, until
+from tests.support.worker_pool import bench, body, lines
 
 
 async def test_checks_answer_true_false_or_unsure(tmp_path: Path) -> None:
@@ -49,7 +50,7 @@ async def test_a_handler_whose_subtask_another_one_cancelled_is_in_doubt_and_has
 ) -> None:
     async with bench(tmp_path / "work") as it:
         disturbed = it.submit("bad.nap_in_subtask", [body(path=str(tmp_path / "met"))])
-        await until(lambda: lines(tmp_path / "met"), "it runs")
+        await eventually_async("it runs", lambda: lines(tmp_path / "met"))
         assert await it.states("bad.cancel_all", b"{}") == [Ended.DONE]
         assert [end.ended for end in await it.ends(disturbed, 1)] == [Ended.TIMED_OUT]
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import WorkerEnded, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, until
+from tests.support.worker_pool import bench, body
 
 CODE = """
 import time
@@ -54,14 +55,14 @@ async def test_old_processes_finish_their_tasks_and_new_ones_run_the_new_code(tm
                 await it.pools.change(code(tmp_path / version, version))
             assert sorted(it.pools.handlers)[3] == f"changing.only_{version}"
             held[version] = it.submit("changing.hold", [body(gate=str(gate))])
-            await until((tmp_path / f"gate{version}").exists, f"{version} holds its task")
+            await eventually_async(f"{version} holds its task", (tmp_path / f"gate{version}").exists)
             (part,) = await it.run("changing.count", b"{}")
             assert part.results == (json.dumps(version).encode(),)
         gate.touch()
         for version, number in held.items():
             (part,) = await it.ends(number, 1)
             assert (part.ended, part.results) == (Ended.DONE, (json.dumps(version).encode(),))
-        await until(lambda: len(it.pids()) == 2, "the old processes have ended")
+        await eventually_async("the old processes have ended", lambda: len(it.pids()) == 2)
         assert not [event for event in it.events if isinstance(event, WorkerEnded | WorkerFailed)]
         assert it.pools.stats().restarts == 0
     evidence = read_testimony(tmp_path / "work", 1)
@@ -76,14 +77,16 @@ async def test_an_old_process_with_a_task_that_hangs_is_killed_when_its_other_ta
     async with bench(tmp_path / "work", app="changing:app", app_dir=first) as it:
         held = it.submit("changing.hold", [body(gate=str(gate))])
         hung = it.submit("changing.hang", [body(note=str(tmp_path / "hung"))], start=2)
-        await until(lambda: (tmp_path / "gateone").exists() and (tmp_path / "hung").exists(), "both run")
+        await eventually_async(
+            "both run", lambda: (tmp_path / "gateone").exists() and (tmp_path / "hung").exists()
+        )
         await it.pools.change(code(tmp_path / "two", "two"))
         gate.touch()
         assert [(await it.ends(held, 1))[0].ended, (await it.ends(hung, 1))[0].ended] == [
             Ended.DONE,
             Ended.TIMED_OUT,
         ]
-        await until(lambda: len(it.pids()) == 2, "the old processes have ended")
+        await eventually_async("the old processes have ended", lambda: len(it.pids()) == 2)
 
 
 async def test_code_that_cannot_start_changes_nothing(tmp_path: Path) -> None:

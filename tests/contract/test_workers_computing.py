@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import RoomChanged, WorkerFailed, WorkerStarted
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.worker.frames import Spec
 from oncekeeper.worker.messages import COMPUTING, COMPUTING_AHEAD, Ended
-from tests.support.worker_pool import bench, body, lines, until
+from tests.support.worker_pool import bench, body, lines
 
 DONE = Ended.DONE
 
@@ -29,7 +30,7 @@ async def test_an_io_handler_that_computes_gets_a_process_apart_and_nothing_wait
             started = [event for event in it.events if isinstance(event, WorkerStarted)]
             return [event.pid for event in started if event.kind == COMPUTING]
 
-        await until(apart, "its process has started")
+        await eventually_async("its process has started", apart)
         late, tidied = (
             it.submit(name, bodies, computes=True)
             for name, bodies in (
@@ -91,22 +92,24 @@ async def test_a_process_that_starts_late_may_load_newer_files_and_the_node_goes
         known, (first,) = it.pools.handlers, it.pids()
         module.write_text(DEPLOYED + ADDED)
         runs_beside = it.submit("deployed.wait_for", [body(path=str(opened))], computes=True)
-        await until(lambda: it.pools.slots(COMPUTING), "the process for handlers that compute has started")
+        await eventually_async(
+            "the process for handlers that compute has started", lambda: it.pools.slots(COMPUTING)
+        )
         assert it.pools.handlers == known, "the first process has no others"
 
         runs, waits = (
             it.submit("deployed.wait_for", [body(path=str(opened))], computes=True) for _ in range(2)
         )
-        await until(lambda: it.pools.stats().queued[COMPUTING] == 1, "one of them waits")
+        await eventually_async("one of them waits", lambda: it.pools.stats().queued[COMPUTING] == 1)
         (late,) = set(it.pids()) - {first}
         module.write_text(DEPLOYED.replace("def wait_for", "def renamed"))
         os.kill(late, signal.SIGKILL)
         await it.ends(runs, 1)
         assert RoomChanged(1 + COMPUTING_AHEAD, COMPUTING) in it.events, "its successor has this room"
         opened.touch()
-        await until(
-            lambda: any(isinstance(event, WorkerFailed) for event in it.events),
+        await eventually_async(
             "a process that lacks the handler gets no tasks",
+            lambda: any(isinstance(event, WorkerFailed) for event in it.events),
         )
         for number in (runs_beside, waits):
             assert [end.ended for end in await it.ends(number, 1)] == [DONE]

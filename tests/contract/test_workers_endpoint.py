@@ -19,9 +19,10 @@ import pytest
 from aiohttp import web
 
 from oncekeeper import App, Endpoint, InvalidHandler
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.worker.messages import Ended, Mode, Work
-from tests.support.worker_pool import bench, body, until
+from tests.support.worker_pool import bench, body
 
 SECRET = "a secret of the tests"
 PORT = "ENDPOINT_TEST_PORT"
@@ -352,7 +353,7 @@ async def test_a_task_whose_answer_is_lost_is_in_doubt_while_a_long_neighbour_ru
 
     async with serving(answer, monkeypatch) as seen, bench(tmp_path, app=f"{__name__}:app") as it:
         export = it.submit("shop.charge", [body(way="export")], ttr_ms=600_000)
-        await until(lambda: seen, "the export runs")
+        await eventually_async("the export runs", lambda: seen)
         lost = it.submit("shop.hurry", [body(way="lost")], start=2, ttr_ms=1000)
         assert [part.ended for part in await it.ends(lost, 1)] == [Ended.TIMED_OUT]
         exported.set()

@@ -8,13 +8,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools import questions, slot
 from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.work_journal import ENTRY_COUNT
-from tests.support.worker_pool import bench, body, ended_workers, is_running, lines, until
+from tests.support.worker_pool import bench, body, ended_workers, is_running, lines
 
 DONE, RAISED = Ended.DONE, Ended.RAISED
 CRASHED, TIMED_OUT, NOT_STARTED = Ended.CRASHED, Ended.TIMED_OUT, Ended.NOT_STARTED
@@ -77,7 +78,7 @@ async def test_an_interpreter_that_is_held_for_ever_is_killed_at_its_time_to_run
         assert [end.ended for end in ends] == [TIMED_OUT, NOT_STARTED]
         assert ends[0].error == "killed at its time-to-run of 300 ms"
         assert len(lines(effects)) == 1
-        await until(lambda: not is_running(int(lines(effects)[0])), "the worker is gone")
+        await eventually_async("the worker is gone", lambda: not is_running(int(lines(effects)[0])))
         assert [event.killed_for for event in await ended_workers(it)] == ["ttr"]
 
 
@@ -85,7 +86,7 @@ async def test_what_a_handler_spawned_dies_with_its_worker(tmp_path: Path) -> No
     async with bench(tmp_path / "work") as it:
         pid_file = tmp_path / "child"
         number = it.submit("bad.spawn_child", [body(path=str(pid_file))])
-        await until(lambda: len(lines(pid_file)) == 3, "the children run")
+        await eventually_async("the children run", lambda: len(lines(pid_file)) == 3)
         it.pools.stop_task(1)
         assert [end.ended for end in await it.ends(number, 1)] == [TIMED_OUT]
         # At once, and not a little later: a check may be asked now.
@@ -106,7 +107,7 @@ async def test_tasks_behind_one_that_hangs_go_to_another_process_long_before_its
         quick = body(path=str(tmp_path / "e"), n=1)
         hung = it.submit("bad.effect", [body(path=str(tmp_path / "e"), n=0, pause_s=600), quick, quick])
         behind = it.submit("bad.effect", [quick])
-        await until(lambda: len(it.ended.get(hung, {})) == 2, "what waits behind it comes back")
+        await eventually_async("what waits behind it comes back", lambda: len(it.ended.get(hung, {})) == 2)
         assert [it.ended[hung][position].ended for position in (1, 2)] == [NOT_STARTED] * 2
         await it.pools.stop(0)
         assert [end.ended for end in await it.ends(behind, 1)] == [NOT_STARTED]
@@ -178,7 +179,7 @@ async def test_a_thread_that_keeps_the_interpreter_does_not_hold_up_others_for_t
     async with bench(tmp_path / "work") as it:
         meeting = tmp_path / "meeting"
         neighbour = it.submit("bad.meet", [body(path=str(meeting), others=2)])
-        await until(lambda: lines(meeting), "the neighbour runs")
+        await eventually_async("the neighbour runs", lambda: lines(meeting))
         assert await it.states("bad.hold_interpreter_of_others", body()) == [TIMED_OUT]
         assert [end.ended for end in await it.ends(neighbour, 1)] == [CRASHED]
         assert await it.states("bad.stay", body(pause_s=0)) == [DONE]
@@ -193,7 +194,7 @@ async def test_a_coroutine_that_blocks_the_event_loop_does_not_hold_up_others_fo
     async with bench(tmp_path / "work") as it:
         held = tmp_path / "held"
         it.submit("bad.hold_event_loop", [body(path=str(held))], ttr_ms=600_000)
-        await until(lambda: lines(held), "the event loop is blocked")
+        await eventually_async("the event loop is blocked", lambda: lines(held))
         # Another process takes over, also for people who submit tasks.
         assert await it.pools.questions.validate("bad.double", [body(n=1)]) is None
         neighbour = it.submit("bad.nap_async", [body(pause_s=600)])
@@ -236,7 +237,9 @@ async def test_a_task_can_extend_its_time_and_tell_its_progress(tmp_path: Path) 
             it.submit(f"bad.take_longer_{how}", one, start=n)
             for n, how in enumerate(("io", "cpu", "async"), 1)
         ]
-        await until(lambda: all(it.pools.progress(n) for n in (1, 2, 3)), "they tell their progress")
+        await eventually_async(
+            "they tell their progress", lambda: all(it.pools.progress(n) for n in (1, 2, 3))
+        )
         assert {it.pools.progress(n) for n in (1, 2, 3)} == {TaskProgress(1, 3, "longer than it may")}
         seen.touch()
         for number in works:
@@ -263,11 +266,11 @@ async def test_a_worker_that_grows_finishes_what_runs_before_it_is_replaced(tmp_
         neighbours = it.submit("bad.meet", [body(path=str(meeting), others=11)] * 10)
         # Near the bound, and not above it: there the neighbours would have only a second.
         assert await it.states("bad.leak", body(mebibytes=380 - (grown.rss_bytes >> 20))) == [DONE]
-        await until(lambda: len(it.pids()) == 3, "another one takes its place")
+        await eventually_async("another one takes its place", lambda: len(it.pids()) == 3)
         with meeting.open("a") as file:
             file.write("they may end now\n")
         assert [end.ended for end in await it.ends(neighbours, 10)] == [DONE] * 10
-        await until(lambda: grown.pid not in it.pids(), "it was replaced")
+        await eventually_async("it was replaced", lambda: grown.pid not in it.pids())
         (ended,) = await ended_workers(it)
         assert (ended.in_doubt, "come near memory_bytes_max" in ended.why) == (0, True)
 

@@ -10,10 +10,11 @@ import flask
 import pytest
 
 from oncekeeper import App
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.node.pools.events import Printed, WorkerStartError
 from oncekeeper.worker.messages import Ended, Mode
-from tests.support.worker_pool import Bench, bench, body, until
+from tests.support.worker_pool import Bench, bench, body
 
 APP = "shop:app"
 
@@ -187,5 +188,5 @@ async def test_an_installed_application_is_heard(tmp_path: Path, text: str, expe
         def printed() -> list[str]:
             return [event.line.text for event in it.events if isinstance(event, Printed)]
 
-        await until(lambda: expected[-1] in printed(), "the last line")
+        await eventually_async("the last line", lambda: expected[-1] in printed())
         assert printed() == expected

@@ -6,11 +6,12 @@ import asyncio
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools import supervisor
 from oncekeeper.node.pools.events import WorkerStartError
 from oncekeeper.node.pools.evidence import incarnations, name_incarnation
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, lines, until
+from tests.support.worker_pool import bench, body, lines
 
 APP = """
 import os, time
@@ -68,7 +69,7 @@ async def test_a_stop_waits_for_tasks_until_their_ttr_and_not_for_its_whole_time
     async with bench(tmp_path / "work", app="shop:app", app_dir=tmp_path) as it:
         first = it.submit("shop.nap", [body(path=str(slow), pause_s=1)], ttr_ms=60_000)
         second = it.submit("shop.nap", [body(path=str(hung), pause_s=600)], start=2, ttr_ms=1_500)
-        await until(lambda: lines(slow) and lines(hung), "both run")
+        await eventually_async("both run", lambda: lines(slow) and lines(hung))
         await asyncio.wait_for(it.pools.stop(grace_s=3600), 60)
         ends = [*await it.ends(first, 1), *await it.ends(second, 1)]
     assert [part.ended for part in ends] == [Ended.DONE, Ended.TIMED_OUT]

@@ -15,13 +15,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.evidence import Evidence, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from oncekeeper.worker.work_journal import BOOT_ID_VARIABLE
 from tests.support.worker_node import NodeProcess
-from tests.support.worker_pool import DEADLINE_S, is_running, lines
+from tests.support.worker_pool import is_running, lines
 
 Start = Callable[..., NodeProcess]
 
@@ -41,13 +42,6 @@ def start(tmp_path: Path) -> Iterator[Start]:
         node.kill()
 
 
-def wait(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
-        time.sleep(0.005)
-
-
 def ids_with(evidence: Evidence, fact: Fact) -> set[int]:
     return {int(one) for told in evidence.facts if told.fact is fact for one in told.ids}  # type: ignore[arg-type]
 
@@ -62,7 +56,7 @@ def test_after_kill_9_of_the_node_its_journal_agrees_with_the_effects(tmp_path: 
     for number in range(20):
         bodies = [{"path": str(effects), "n": 1 + 100 * number + n} for n in range(100)]
         node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1000 + number)
-    wait(lambda: len(lines(effects)) > 300, "300 effects")
+    eventually("300 effects", lambda: len(lines(effects)) > 300, pause_s=0.005)
     node.kill()
     evidence = read_testimony(tmp_path / "work", 1)
     took = effects_of(effects)
@@ -89,7 +83,7 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
         node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1 + number)
     for kill in range(1, 9):
         # When some more have come to pass, at no particular moment of any of them.
-        wait(lambda: len(lines(effects)) >= 150 * kill, "more effects")  # noqa: B023 - called before it changes
+        eventually("more effects", lambda: len(lines(effects)) >= 150 * kill, pause_s=0.005)  # noqa: B023 - called before it changes
         time.sleep(dice.random() * 0.01)
         node.hear(lambda: len(set(node.workers())) >= 2 + kill, "the replacement is there")  # noqa: B023
         victim = dice.choice([pid for pid in node.workers()[1:] if is_running(pid)])
@@ -111,12 +105,12 @@ def test_workers_and_what_they_spawned_die_with_the_node(tmp_path: Path, start: 
     node, child = start(), tmp_path / "child"
     node.tell(lease_ms=600_000)
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
-    wait(lambda: len(lines(child)) == 3, "the children run")
+    eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.kill()
     assert read_testimony(tmp_path / "work", 1).complete
     assert [is_running(int(pid)) for pid in lines(child)] == [False] * 3, "testimony came before their end"
     pids = node.workers()
-    wait(lambda: not [pid for pid in pids if is_running(pid)], "all of them are gone")
+    eventually("all of them are gone", lambda: not [pid for pid in pids if is_running(pid)], pause_s=0.005)
 
 
 def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_died_with_the_node(
@@ -125,7 +119,7 @@ def test_what_workers_spawned_has_ended_before_testimony_also_if_their_reapers_d
     node, child = start(cpu_workers=1), tmp_path / "child"
     node.tell(lease_ms=600_000)
     node.submit(1, "bad.spawn_child", [{"path": str(child)}], 1, fence=1)
-    wait(lambda: len(lines(child)) == 3, "the children run")
+    eventually("the children run", lambda: len(lines(child)) == 3, pause_s=0.005)
     node.signal(signal.SIGSTOP)
     for reaper in psutil.Process(node.process.pid).children():
         reaper.kill()
@@ -173,10 +167,12 @@ def test_a_paused_nodes_running_task_is_killed_when_the_lease_runs_out_and_none_
     node.tell(lease_ms=1500)
     one = {"path": str(effects)}
     node.submit(1, "bad.hold_interpreter_long", [one, one, one], 1, fence=8)
-    wait(lambda: lines(effects), "the first one holds the interpreter")
+    eventually("the first one holds the interpreter", lambda: lines(effects), pause_s=0.005)
     node.signal(signal.SIGSTOP)
     worker = int(lines(effects)[0])
-    wait(lambda: not is_running(worker), "its reaper killed it while the node was paused")
+    eventually(
+        "its reaper killed it while the node was paused", lambda: not is_running(worker), pause_s=0.005
+    )
     node.signal(signal.SIGCONT)
     node.hear(lambda: len(node.ends(1)) == 3, "all are reported")
     assert node.ends(1) == {0: "CRASHED", 1: "NOT_STARTED", 2: "NOT_STARTED"}
@@ -199,12 +195,12 @@ def test_a_task_that_leaves_the_process_group_is_killed_like_others(
         return lines(effects)
 
     node.submit(1, "bad.leave_process_group", [{"path": str(effects)}], 1, fence=8)
-    wait(runs, "it runs")
+    eventually("it runs", runs, pause_s=0.005)
     if why == "lease":
         node.signal(signal.SIGSTOP)
     if why == "node":
         node.kill()
-    wait(lambda: not is_running(int(lines(effects)[0])), "it was killed")
+    eventually("it was killed", lambda: not is_running(int(lines(effects)[0])), pause_s=0.005)
 
 
 def test_a_worker_whose_reaper_is_paused_is_replaced(tmp_path: Path, start: Start) -> None:
@@ -224,14 +220,16 @@ def test_a_node_and_workers_that_are_paused_together_start_nothing_after_the_lea
         1, "bad.effect", [{"path": str(effects), "n": n, "pause_s": 0.9} for n in range(500)], 1, fence=8
     )
     node.tell(lease_ms=1000)
-    wait(lambda: lines(effects), "it runs")
+    eventually("it runs", lambda: lines(effects), pause_s=0.005)
     paused = [*node.workers(), *(psutil.Process(worker).ppid() for worker in node.workers())]
     node.signal(signal.SIGSTOP)
     for pid in paused:
         os.kill(pid, signal.SIGSTOP)
     lease_over = time.clock_gettime(time.CLOCK_BOOTTIME) + 1.0
     count = len(lines(effects))
-    wait(lambda: time.clock_gettime(time.CLOCK_BOOTTIME) > lease_over, "the lease is over")
+    eventually(
+        "the lease is over", lambda: time.clock_gettime(time.CLOCK_BOOTTIME) > lease_over, pause_s=0.005
+    )
     # The workers first, their reapers last: it is their own look at the lease that must hold them.
     for pid in paused:
         os.kill(pid, signal.SIGCONT)
@@ -247,9 +245,9 @@ def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     node, effects = start(cpu_workers=1), tmp_path / "effects"
     node.tell(lease_ms=2000)
     node.submit(1, "bad.hold_interpreter_long", [{"path": str(effects)}], 1, fence=8)
-    wait(lambda: lines(effects), "it runs")
+    eventually("it runs", lambda: lines(effects), pause_s=0.005)
     first_is_over = time.monotonic() + 2.1
     time.sleep(2 * NO_LEASE_LOOK_NS / 1e9)  # so the reaper has set its timer for the first lease
     node.tell(lease_ms=600_000)
-    wait(lambda: time.monotonic() > first_is_over, "the first lease is over")
+    eventually("the first lease is over", lambda: time.monotonic() > first_is_over, pause_s=0.005)
     assert is_running(int(lines(effects)[0]))

@@ -6,12 +6,13 @@ import asyncio
 import time
 from pathlib import Path
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
 from oncekeeper.worker.messages import APART, Ended, Mode, Work
 from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
-from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines, until
+from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines
 
 
 def now_ns() -> int:
@@ -34,7 +35,7 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
         effects = tmp_path / "effects"
         it.pools.set_lease(LEASE_FOR_EVER)
         number = it.submit("bad.hold_interpreter_long", [body(path=str(effects))])
-        await until(lambda: lines(effects), "it runs")
+        await eventually_async("it runs", lambda: lines(effects))
         assert lines(effects) == [str(worker)]
         it.pools.kill_all()
         assert [end.ended for end in await it.ends(number, 1)] == [Ended.CRASHED]
@@ -56,7 +57,7 @@ async def test_processes_apart_that_end_with_the_lease_come_back_only_when_neede
         assert await run_apart() is Ended.DONE
         (first,) = workers(it, APART)
         it.pools.kill_all()
-        await until(lambda: first not in workers(it, APART), "it has ended")
+        await eventually_async("it has ended", lambda: first not in workers(it, APART))
         assert not workers(it, APART)
         it.pools.set_lease(LEASE_FOR_EVER)
         assert await run_apart() is Ended.DONE

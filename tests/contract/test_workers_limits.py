@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import App
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import HandlerMoved, WorkerEnded
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, ended_workers, is_running, lines, until
+from tests.support.worker_pool import bench, body, ended_workers, is_running, lines
 
 APP = f"{__name__}:app"
 app = App("limits", ttr=60)
@@ -104,7 +105,7 @@ async def test_a_handler_can_print_when_its_node_reads_no_more_as_in_the_moment_
     async with bench(tmp_path, app=APP) as it:
         process = it.pools._supervisor.slots["io"][0].process
         assert process is not None
-        await until(lambda: process._output, "the node reads")
+        await eventually_async("the node reads", lambda: process._output)
         assert process._output is not None
         process._output.close()
         assert await it.states("limits.say", b"{}") == [Ended.DONE]
@@ -179,7 +180,7 @@ async def test_the_programs_of_a_task_have_ended_before_it_is_in_doubt_also_if_i
     pids = tmp_path / "pids"
     async with bench(tmp_path / "work", app=APP) as it:
         number = it.submit("limits.start_daemon", [body(path=str(pids))])
-        await until(lambda: len(lines(pids)) == 2, "the program runs")
+        await eventually_async("the program runs", lambda: len(lines(pids)) == 2)
         reaper, daemon = map(int, lines(pids))
         os.kill(reaper, signal.SIGKILL)
         assert [end.ended for end in await it.ends(number, 1)] == [Ended.CRASHED]

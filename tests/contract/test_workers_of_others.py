@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools import pools, supervisor
 from oncekeeper.node.pools import slot as slots
@@ -18,7 +19,7 @@ from oncekeeper.node.pools.slot import Handed, Slot
 from oncekeeper.worker.frames import ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work, readable
 from oncekeeper.worker.work_journal import Journal
-from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running, until
+from tests.support.worker_pool import Bench, bench, body, ended_workers, is_running
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "worker"
 INFO = HandlerInfo("letters.send", "io", "short", False, 10_000, 5, 1000, 60_000, "check", "default")
@@ -44,7 +45,7 @@ async def test_a_program_that_starts_no_task_is_not_asked_for_ever(tmp_path: Pat
             it.submit("letters.send", [body(to="ann")])
         (ended, *_) = await ended_workers(it)
         assert "no task starts, although the node's lease is valid" in ended.why
-        await until(lambda: any(isinstance(each, WorkerFailed) for each in it.events), "a pause")
+        await eventually_async("a pause", lambda: any(isinstance(each, WorkerFailed) for each in it.events))
 
 
 async def test_a_program_that_does_not_obey_is_killed(
@@ -55,7 +56,7 @@ async def test_a_program_that_does_not_obey_is_killed(
     async with bench(tmp_path / "work", app="letters:app", app_dir=tmp_path, program="worker.py") as it:
         (former,) = it.pids()
         await it.pools.change("")
-        await until(lambda: not is_running(former), "the process with the former code is gone")
+        await eventually_async("the process with the former code is gone", lambda: not is_running(former))
         assert await it.states("letters.send", body(to="ann")) == [Ended.DONE]
 
 
@@ -70,7 +71,7 @@ async def test_a_program_of_another_kind_gets_the_usual_signals(tmp_path: Path) 
         said = [each.line.text for each in it.events if isinstance(each, Printed)]
         return [int(text.removeprefix("SigIgn:"), 16) for text in said]
 
-    await until(ignored, "the worker tells which signals it ignores")
+    await eventually_async("the worker tells which signals it ignores", ignored)
     assert not ignored()[0] & 1 << (signal.SIGPIPE - 1)
 
 

@@ -16,11 +16,12 @@ from pathlib import Path
 import pytest
 
 from oncekeeper import App, Client
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import TaskResult, TooLarge, Unsent
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, lines, until
+from tests.support.worker_pool import bench, body, lines
 
 APP = f"{__name__}:app"
 FOLDER = "ONCE_TEST_RESULTS"
@@ -139,9 +140,11 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
     here("away").touch()
     async with bench(here("work"), app=APP) as it:
         number = it.submit(f"kept.{kind}", bodies(1, 2, 3), ttr_ms=1000)
-        await until(lambda: lines(here("tries")), "the worker tries")
+        await eventually_async("the worker tries", lambda: lines(here("tries")))
         over_s = time.time() + 1.5
-        await until(lambda: here("tries").stat().st_mtime > over_s, "it still tries after the time to run")
+        await eventually_async(
+            "it still tries after the time to run", lambda: here("tries").stat().st_mtime > over_s
+        )
         assert it.ended == {}
         here("away").unlink()
         assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
@@ -155,7 +158,7 @@ async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> No
             f"kept.{kind}", *bodies(*range(1, 51)), start=101
         )  # the first tasks of a process are not quick
         number = it.submit(f"kept.{kind}", bodies(1, 2, WAITS))
-        await until(lambda: {1, 2} <= kept().keys(), "the first results are stored")
+        await eventually_async("the first results are stored", lambda: {1, 2} <= kept().keys())
         here("go-on").touch()
         assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
     assert kept()[3] == WAITS

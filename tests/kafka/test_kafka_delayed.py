@@ -16,6 +16,7 @@ import pytest
 from confluent_kafka import Message, Producer
 from confluent_kafka.cimpl import NewTopic
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
@@ -32,7 +33,6 @@ from oncekeeper.node.coordinator.messages import LookedUp, LookUp
 from tests.support.delayed_suite import joined
 from tests.support.kafka_broker import ANSWER_S, admin, cut_tail, delete_topics, lose_tail, stored
 from tests.support.kafka_delayed import follower, opened
-from tests.support.real_cluster import eventually
 
 NOW_MS = 1_800_000_000_000
 FAR_MS = NOW_MS + 10**12

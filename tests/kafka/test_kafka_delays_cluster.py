@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids, id_text
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import TaskBatch
 from tests.support.kafka_broker import Private
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import KafkaCluster, working, working_on
 
 

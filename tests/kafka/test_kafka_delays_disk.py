@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.delay_stage import APP, FAR_MS, Stage, staged, wall_ms
 from tests.support.kafka_broker import delete_topics
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import KafkaCluster
 from tests.support.small_disk import fill, mounted
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.delay_faults_suite import *  # noqa: F403
 from tests.support.delay_stage import APP, DUE_TASKS, FAR_MS, Stage, staged, wall_ms
 from tests.support.kafka_broker import delete_topics
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import KafkaCluster
 
 pytestmark = pytest.mark.nightly

@@ -14,12 +14,12 @@ import msgspec
 import pytest
 
 from oncekeeper.chaos.harness.toxiproxy import DOWN, UP
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.output import CliError
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import ClusterUnreachable, SubmitFailed, UnknownSubmit
 from tests.support.kafka_broker import ProxiedKafka, proxied
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import GROUP_SESSION, KafkaCluster, working
 from tests.support.served_cluster import Load
 

@@ -13,12 +13,12 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, Message, TopicPartition
 from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id
 from oncekeeper.log.kafka.records import id_from_place
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
 from tests.support.kafka_broker import ANSWER_S, admin, produce, stored
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import PARTITIONS, KafkaCluster, working_on
 
 REWOUND = 20_000

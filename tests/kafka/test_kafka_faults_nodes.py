@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import PARTITIONS, KafkaCluster, working_on
 from tests.support.real_submit import heard_of
 from tests.support.served_cluster import HANDLERS, Load

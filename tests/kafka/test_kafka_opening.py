@@ -22,6 +22,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
@@ -44,7 +45,6 @@ from tests.support.kafka_broker import (
     stored,
     topics,
 )
-from tests.support.real_cluster import eventually
 
 ANSWERED_WITHIN_S = 30.0  # on a busy machine; what librdkafka would take by itself is minutes
 

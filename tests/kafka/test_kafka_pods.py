@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import http_token, role_token
 from oncekeeper.node.cluster.directory import read_secret
 from tests.support.pods import Pods
-from tests.support.real_cluster import eventually
 
 APP = """
 from oncekeeper import App

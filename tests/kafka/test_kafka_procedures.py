@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.chaos.local_kafka.fetch import PLUGIN, VERSION, get_jars
 from oncekeeper.chaos.local_kafka.layout import write_plan
 from oncekeeper.node.cluster.certs import make_all
 from oncekeeper.node.cluster.files import CertFiles
-from tests.support.cli_shop import until
 from tests.support.hosts import Hosts
 from tests.support.procedures import listing, procedure
 from tests.support.terminal import ON_HOSTS, Terminal
@@ -120,7 +120,7 @@ def test_a_partition_goes_on_after_its_loss_was_accepted(running: Terminal) -> N
     running.run(f"python -c {shlex.quote(LOSE_FIRST_OF_TWO)}")
     running.run("oncekeeper cluster up --detach")
     (skip,) = procedure(PAGE, "Retention, and the alarm")
-    until(lambda: skip in json.dumps(running.ask("nodes")), "a node names the command")
+    eventually("a node names the command", lambda: skip in json.dumps(running.ask("nodes")))
     assert "behind the loss" not in running.sent()
     running.run(skip)
     running.expected.append("behind the loss")
@@ -140,10 +140,10 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
     names = {"plain": "", "keyed": "--key k", "moved": "", "of another queue": "--queue mail"}
     ids = {name: delay(name, flags) for name, flags in names.items()}
     cancelled = delay("cancelled")
-    until(lambda: len(waiting()) == 5, "all tasks are in the topic")
+    eventually("all tasks are in the topic", lambda: len(waiting()) == 5)
     running.run(f"oncekeeper task reschedule {ids['moved']} --delay 2h")
     running.run(f"oncekeeper task cancel {cancelled}")
-    until(lambda: waiting().keys() == set(ids.values()), "one task is cancelled")
+    eventually("one task is cancelled", lambda: waiting().keys() == set(ids.values()))
     before = waiting()
     running.run("oncekeeper cluster down")
     running.run(f"kafka-topics.sh {SERVER} --delete --topic letters.delay")
@@ -154,13 +154,15 @@ def test_delayed_tasks_come_back_from_an_index_after_their_topic_was_deleted(run
     (submit,) = procedure(PAGE, "Accidents, and what happens then", 1)
     running.run(create)
     home = running.folder / "oncekeeper-data/nodes/n1"
-    until(lambda: "delays.db.lost-" in (home / "node.log").read_text(), "the log names the old index")
+    eventually("the log names the old index", lambda: "delays.db.lost-" in (home / "node.log").read_text())
     (name,) = set(re.findall(r"delays\.db\.lost-\d+", (home / "node.log").read_text()))
-    until(lambda: all(node["takes_work"] for node in running.ask("nodes")["nodes"]), "all nodes take work")
+    eventually(
+        "all nodes take work", lambda: all(node["takes_work"] for node in running.ask("nodes")["nodes"])
+    )
     assert waiting() == {}
     for _ in range(2):  # an operator may not know whether the first try has worked
         running.run(re.sub(r"delays\.db\.lost-\d+", name, submit))
-    until(lambda: waiting().keys() >= before.keys(), "the tasks wait again")
+    eventually("the tasks wait again", lambda: waiting().keys() >= before.keys())
     assert waiting() == before
     for task in ids.values():
         running.run(f"oncekeeper task reschedule {task} --delay 1s")

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.log.kafka import plugin
 from oncekeeper.node.cluster.config import load_config
 from tests.support.kafka_broker import Private, delete_topics
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import GROUP_SESSION, working
 from tests.support.restored_suite import (
     nodes_go_back_and_the_log_does_not,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.admin import Admin
@@ -21,7 +22,6 @@ from oncekeeper.message.envelope import TaskBatch
 from tests.support.kafka_broker import stored, topics
 from tests.support.kafka_member import member
 from tests.support.kafka_rights import LOGIN, Account
-from tests.support.real_cluster import eventually
 from tests.support.real_kafka import working
 
 pytestmark = pytest.mark.nightly

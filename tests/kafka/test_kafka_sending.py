@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import NewPartitions
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
@@ -18,7 +19,6 @@ from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.port import Fetched, Gap, Item, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from tests.support.kafka_broker import admin, create_topic, delete_topics, limit_messages, produce, stored
-from tests.support.real_cluster import eventually
 
 HANGS_S = 60.0
 

@@ -2,13 +2,13 @@
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.chaos.local_kafka.trial import Trial, check_log, trial_log
 from oncekeeper.node.cluster.config import ConfigError
 from oncekeeper.node.cluster.directory import open_cluster
 from tests.support.cli_shop import oncekeeper
 from tests.support.kafka_broker import create_topic, topics
-from tests.support.real_cluster import eventually
 
 
 @pytest.mark.nightly

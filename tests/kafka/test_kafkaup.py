@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.chaos.local_kafka.fetch import (
     NEEDED,
@@ -24,7 +25,7 @@ from oncekeeper.chaos.local_kafka.fetch import (
 from oncekeeper.chaos.local_kafka.layout import FILE, KafkaError
 from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import command, oncekeeper, until
+from tests.support.cli_shop import command, oncekeeper
 from tests.support.ctrl_c import listen_to_ctrl_c
 from tests.support.kafka_broker import create_topic, produce, started, stored
 
@@ -87,7 +88,7 @@ def test_in_the_foreground_a_broker_dies_with_the_command_however_that_ends(fold
     with in_foreground(folder) as (process, up):
         process.kill()
         process.wait(60)
-        until(lambda: Kafka.open(Path(up["dir"])).running == [], "the broker is gone")
+        eventually("the broker is gone", lambda: Kafka.open(Path(up["dir"])).running == [])
 
 
 @pytest.mark.nightly
@@ -166,11 +167,11 @@ sys.stdin.read()
     )  # fmt: skip
     try:
         kafka = Kafka.open(Path(process.stdout.readline().strip()))
-        until(lambda: kafka.brokers[1].alive() == {1}, "the broker answers")
+        eventually("the broker answers", lambda: kafka.brokers[1].alive() == {1})
     finally:
         process.kill()
         process.communicate()
-    until(lambda: kafka.running == [], "the broker is gone")
+    eventually("the broker is gone", lambda: kafka.running == [])
 
 
 # --- what is wrong is said ------------------------------------------------------------------------

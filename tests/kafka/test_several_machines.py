@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.node.cluster.directory import free_ports, open_cluster
 from oncekeeper.node.cluster.locks import signal_holder
 from oncekeeper.node.cluster.supervisor import child_environment
-from tests.support.cli_shop import command, oncekeeper, until
+from tests.support.cli_shop import command, oncekeeper
 
 APP = """
 from pathlib import Path
@@ -57,7 +58,7 @@ def inviting(folder: Path, *arguments: str) -> Iterator[dict[str, list[str]]]:
         )
         said = Path(log.name)
         try:
-            until(lambda: "waiting for" in said.read_text() or running.poll() is not None, "tokens")
+            eventually("tokens", lambda: "waiting for" in said.read_text() or running.poll() is not None)
             found = re.findall(r"oncekeeper (node join \S+ --token (n\d)\.\S+)", said.read_text())
             assert found, said.read_text()
             yield {node: line.split() for line, node in found}

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import os
 import sys
-import time
-from collections.abc import Callable
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
 
 APP = """
@@ -71,16 +70,9 @@ def whole_answer(folder: Path, *arguments: str) -> Any:
         shown[:] = [oncekeeper(folder, *arguments)]
         return not (shown[0].get("unreachable") or shown[0].get("stale"))
 
-    until(is_whole, f"the ledger and every node answer to {arguments}")
+    eventually(f"the ledger and every node answer to {arguments}", is_whole)
     return shown[0]
 
 
 def show_task(folder: Path, task_id: str) -> Any:
     return whole_answer(folder, "task", "show", task_id)
-
-
-def until(condition: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
-        time.sleep(0.05)

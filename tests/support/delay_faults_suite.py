@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import parse_id
 from tests.support.delay_stage import DUE_TASKS, FAR_MS, HOUR_MS, Stage, wall_ms
-from tests.support.real_cluster import eventually
 from tests.support.watched_schedule import Watched
 
 ROLES = ("leader", pytest.param("follower", marks=pytest.mark.nightly))

@@ -21,13 +21,14 @@ import msgspec
 from oncekeeper.chaos.harness.network_faults import NetworkFaults
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.strike_and_heal import Fault
 from oncekeeper.connection.api_client import ApiClient, NoReply, Reply
 from oncekeeper.connection.discovery import tls_context
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import time_text
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 from tests.support.stamps import Stamp, boot_ns, read_stamps
 from tests.support.watched_schedule import Watched, wall_ms
 

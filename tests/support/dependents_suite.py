@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import json
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, id_text, united
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 
 def kill_between_dependents(cluster: RealCluster, group_size: int) -> None:

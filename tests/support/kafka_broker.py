@@ -45,11 +45,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import NewTopic
 
 from oncekeeper.chaos.harness.toxiproxy import Proxy, Toxiproxy
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Broker, Kafka
 from oncekeeper.chaos.local_kafka.broker import started as started_brokers
 from oncekeeper.chaos.local_kafka.fetch import OLDEST
 from oncekeeper.chaos.local_kafka.layout import PLAIN
-from tests.support.real_cluster import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION_VARIABLE = "ONCE_TEST_KAFKA"

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import Names, parse_url
 from oncekeeper.log.kafka.settings import KafkaSettings
 from tests.support.kafka_broker import ANSWER_S
-from tests.support.real_cluster import eventually
 
 
 def follower(url: str, file: Path, settings: Mapping[str, str] | None = None) -> DelayFollower:

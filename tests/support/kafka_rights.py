@@ -17,10 +17,10 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.docs import DOCS
 from tests.support.kafka_broker import ANSWER_S, admin, delete_topics, started, unique_prefix
-from tests.support.real_cluster import eventually
 
 LOGIN = {
     "security.protocol": "SASL_PLAINTEXT",

@@ -65,7 +65,7 @@ def send_in_all_ways(cluster: RealCluster) -> None:
     assert first.result(timeout=120) == largest
     assert after.result(timeout=120) == len(largest)
 
-    from tests.support.real_cluster import eventually  # workers need not import it
+    from oncekeeper.chaos.harness.waiting import eventually  # workers need not import it
 
     eventually("a dead letter", lambda: dead.status() == "dead" or None)
     assert client.request("GET", f"/v1/tasks/{dead.id}")["body"] == {"way": "dead", "pdf": PDF}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.raft.messages import Message
 from oncekeeper.raft.transport.transport import LinkTimings, Transport
@@ -35,16 +35,6 @@ class Ear:
 
     def writable(self, peer: str) -> None:
         self.writables += 1
-
-
-async def eventually(probe: Callable[[], Any], what: str = "", seconds: float = 10.0) -> Any:
-    loop = asyncio.get_running_loop()
-    until = loop.time() + seconds
-    while loop.time() < until:
-        if seen := probe():
-            return seen
-        await asyncio.sleep(0.005)
-    raise AssertionError(f"not within {seconds} s: {what}; last seen {probe()!r}")
 
 
 def make(name: str, ports: dict[str, int], **changes: Any) -> tuple[Transport, Ear]:
@@ -86,7 +76,7 @@ async def linked(**changes: Any) -> AsyncIterator[tuple[Transport, Ear, Transpor
     ports = two()
     (one, ear_one), (other, ear_other) = make("n1", ports, **changes), make("n2", ports, **changes)
     async with running(one, other):
-        await eventually(lambda: one.has_room("n2") and other.has_room("n1"))
+        await eventually_async("the link is up", lambda: one.has_room("n2") and other.has_room("n1"))
         yield one, ear_one, other, ear_other
 
 

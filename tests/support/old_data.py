@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.shim import Shim
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import free_ports
-from tests.support.cli_shop import until
 from tests.support.releases import ROOT, Installation, build_wheel
 
 APP = """
@@ -115,8 +115,8 @@ def write(shop: Installation) -> None:
         shop.says("access", "add", "ann", "--role", "view")
         shop.says("schedule", "put", "june", "--handler", "shop.fail", "--cron", "0 0 1 6 *")
         tasks = json.loads(shop.run(shop.python, "-c", SUBMIT))
-        until(
-            lambda: [shop.ask("status")["tasks"][each] for each in ("dead", "suspect")] == [1, 1], "both end"
+        eventually(
+            "both end", lambda: [shop.ask("status")["tasks"][each] for each in ("dead", "suspect")] == [1, 1]
         )
         told = {question: shop.ask(*question.split()) for question in QUESTIONS}
         told |= {"tasks": {name: shop.ask("task", "show", each) for name, each in tasks.items()}}

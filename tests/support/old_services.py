@@ -23,7 +23,8 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
-from tests.support.cli_shop import oncekeeper, show_task, until
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import oncekeeper, show_task
 from tests.support.kafka_broker import (
     ANSWER_S,
     admin,
@@ -147,13 +148,15 @@ def write(shop: Installation, release: str, server: str, stack: ExitStack) -> No
     try:
         shop.says("queue", "pause", "paused")
         send_without_id(b"without-id")
-        until((shop.project / "effects.txt").exists if server == "kafka" else lambda: True, "it has run")
+        eventually("it has run", (shop.project / "effects.txt").exists if server == "kafka" else lambda: True)
         tasks = json.loads(shop.run(shop.python, "-c", SUBMIT))
-        until(lambda: shop.ask("status")["tasks"]["delayed"] == 2 + ("after" in tasks), "they are delayed")
+        eventually(
+            "they are delayed", lambda: shop.ask("status")["tasks"]["delayed"] == 2 + ("after" in tasks)
+        )
         shop.says("task", "cancel", tasks["cancelled"])
-        until(lambda: shop.ask("status")["tasks"]["dead"] == 1, "one is dead")
+        eventually("one is dead", lambda: shop.ask("status")["tasks"]["dead"] == 1)
         tasks["suspect"] = shop.run(shop.python, "-c", "import shop; print(shop.crash.submit().id)").strip()
-        until(lambda: shop.ask("status")["tasks"]["suspect"] == 1, "one is in doubt")
+        eventually("one is in doubt", lambda: shop.ask("status")["tasks"]["suspect"] == 1)
         time.sleep(10)  # The node parks the suspect, commits its positions, and copies its history.
         told = {"tasks": {name: _shown(shop, each) for name, each in tasks.items()}}
         told["counts"] = shop.ask("status")["tasks"]
@@ -317,7 +320,7 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         waited = 3 if (folder / "postgresql.sql").exists() else 2  # submitted while the cluster was down
         executed = sum(told["counts"].values()) - 1 + waited + 1
         ended = dict.fromkeys(told["counts"], 0) | {"executed": executed, "cancelled": 1}
-        until(lambda: oncekeeper(folder, "status")["tasks"] == ended, f"the tasks are {ended}")
+        eventually(f"the tasks are {ended}", lambda: oncekeeper(folder, "status")["tasks"] == ended)
     finally:
         oncekeeper(folder, "cluster", "down")
     return sorted((folder / "effects.txt").read_text().split())

@@ -6,15 +6,15 @@ import json
 import signal
 import sqlite3
 import threading
-import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.nodes import read_positions
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.invariants import check as checkers
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.scenarios.gather import tell_decisions, tell_log
@@ -29,8 +29,6 @@ from oncekeeper.log.port import TaskLog
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import ask_nodes
 
-T = TypeVar("T")
-
 APP_DIR = Path(__file__).resolve().parents[2]
 SETTINGS: dict[str, object] = {
     "testimony_wait_ms": 1000,
@@ -40,19 +38,6 @@ SETTINGS: dict[str, object] = {
 # The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session.
 ALONE: dict[str, object] = {"session_timeout_ms": 20_000}
 POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold")
-# Far more than anything takes on a quiet machine. A busy one may need it, and no test waits for the end of it.
-WAIT_S = 120.0
-
-
-def eventually(what: str, look: Callable[[], T | None], seconds: float = WAIT_S) -> T:
-    """The first answer that is true. At the deadline, what was seen last."""
-    began = time.monotonic()
-    while not (seen := look()):
-        waited = time.monotonic() - began
-        assert waited < seconds, f"not within {seconds:g} s: {what}; seen last: {seen!r}"
-        # Each question costs the nodes work, and slows what we wait for. So ask less often in a long wait.
-        time.sleep(min(0.02 + waited / 20, 0.1))
-    return seen
 
 
 class Effects(Sink):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.support.real_cluster import eventually
+from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.served_cluster import ServedCluster
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from tests.support.cli_shop import oncekeeper, until
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.cli_shop import oncekeeper
 
 APP = """
 from oncekeeper import App, InDoubt
@@ -62,7 +63,7 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
         return dict(call("nodes")["nodes"][0])  # without most fields if it is too busy to answer
 
     def ended(task: str, state: str) -> None:
-        until(lambda: shown(task)["state"] == state, f"task {task} is {state}")
+        eventually(f"task {task} is {state}", lambda: shown(task)["state"] == state)
 
     (folder / "secret.py").write_text(APP)
     old = call("keys", "new", "ring")["key"]
@@ -74,15 +75,15 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
         submit("echo", "--key", MARKER)
         delayed = submit("echo", "--delay", "1h")
         doubt = submit("doubt")
-        until(lambda: shown(doubt)["held"], "the failed check leaves the task to a person")
+        eventually("the failed check leaves the task to a person", lambda: shown(doubt)["held"])
         assert f"nobody knows {MARKER}" in shown(doubt)["aside"]["reason"]
         ended(failed, "dead")
         ended(first, "executed")
 
         new = call("keys", "new", "ring")["key"]
-        until(lambda: new in node().get("keys", ()), "the node has the new key")
+        eventually("the node has the new key", lambda: new in node().get("keys", ()))
         call("keys", "use", new)
-        until(lambda: node().get("encrypts") == new, "the node encrypts with it")
+        eventually("the node encrypts with it", lambda: node().get("encrypts") == new)
         later = submit("echo")
         ended(later, "executed")
         assert call("submit", "secret.echo", "--body", BODY, "--key", MARKER)["duplicates"] == 1
@@ -98,7 +99,7 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
             assert told["body"] in ({"text": MARKER}, None), "Kafka does not find tasks that have ended"
         assert [each["id"] for each in call("task", "list", "--error", MARKER[::-1])["tasks"]] == [failed]
         call("task", "retry", failed)
-        until(lambda: len(shown(failed)["attempts"]) == 2, "the dead letter runs again")
+        eventually("the dead letter runs again", lambda: len(shown(failed)["attempts"]) == 2)
         assert call("schedule", "list")["schedules"][0]["body"] == {"text": MARKER}
     finally:
         call("cluster", "down")

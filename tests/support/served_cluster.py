@@ -12,12 +12,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, cast
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import ClusterUnreachable, LogUnusable, OncekeeperError, SubmitFailed, UnknownSubmit
 from oncekeeper.log.port import Fetched, TaskLog
-from tests.support.real_cluster import POLICIES, RealCluster, eventually
+from tests.support.real_cluster import POLICIES, RealCluster
 
 HANDLERS = ("once", "reckon", "drift")
 PROGRESS_S = 60.0  # on a machine that is busy with other things, with a group that has to find itself again

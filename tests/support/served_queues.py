@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId, id_text
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 
 TASKS = 40
 

@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from oncekeeper import App
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.delivery import writer_link
 from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from tests.support.log_cluster import CLUSTER_ID, data_directory, working
 from tests.support.log_suite import everything
-from tests.support.real_cluster import eventually
 
 
 class Shop:

@@ -11,9 +11,10 @@ from collections import Counter
 from datetime import datetime
 from typing import Any
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.node.leader.schedule_firer import firing_id
-from tests.support.real_cluster import RealCluster, eventually
+from tests.support.real_cluster import RealCluster
 from tests.support.stamps import boot_ns
 
 EVERY_MS = 200

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
-import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerEnded, WorkerStarted
 from oncekeeper.node.pools.pools import WorkerPools
@@ -23,15 +22,6 @@ DEADLINE_S = 60
 
 def body(**arguments: object) -> bytes:
     return json.dumps(arguments).encode()
-
-
-async def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for a condition; on the deadline, say what was waited for."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {DEADLINE_S} s: {what}")
-        await asyncio.sleep(0.01)
 
 
 def lines(path: Path) -> list[str]:
@@ -90,9 +80,9 @@ class Bench:
         return self.number
 
     async def ends(self, number: int, count: int) -> list[Part]:
-        await until(
-            lambda: len(self.ended.get(number, {})) == count,
+        await eventually_async(
             f"all {count} of work {number}: {self.ended.get(number)}, {self.events[-5:]}",
+            lambda: len(self.ended.get(number, {})) == count,
         )
         return [part for _, part in sorted(self.ended[number].items())]
 
@@ -134,5 +124,5 @@ async def ended_workers(it: Bench) -> list[WorkerEnded]:
     def found() -> list[WorkerEnded]:
         return [event for event in it.events if isinstance(event, WorkerEnded)]
 
-    await until(found, "a worker's end is told")
+    await eventually_async("a worker's end is told", found)
     return found()

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.raft.transport.listener import TOO_MANY, TOO_SLOW, Listener, StrangerLimits
 
 pytestmark = pytest.mark.usefixtures("run")
@@ -59,17 +60,11 @@ async def greeted(number: int) -> bytes:
         return await asyncio.wait_for(reader.read(7), 20)
 
 
-async def eventually(true: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not true():
-            await asyncio.sleep(0.005)
-
-
 async def test_of_too_many_silent_strangers_the_oldest_are_closed_and_a_friend_gets_in():
     port = Port(unheard_max=3, **PATIENT)
     number = await port.listener.start("127.0.0.1", 0)
     async with strangers(number, 6) as ends:
-        await eventually(lambda: port.refused == {TOO_MANY: 3})
+        await eventually_async("three are refused", lambda: port.refused == {TOO_MANY: 3})
         assert [await reader.read() for reader in ends[:3]] == [b""] * 3
         assert await greeted(number) == b"welcome"
         assert port.heard == 1
@@ -80,7 +75,7 @@ async def test_a_friend_is_heard_before_strangers_who_have_waited_longer():
     port = Port(burst=2, heard_per_s=5.0, **PATIENT)
     number = await port.listener.start("127.0.0.1", 0)
     async with strangers(number, 40, b"stranger"):
-        await eventually(lambda: port.heard >= 2)
+        await eventually_async("two are heard", lambda: port.heard >= 2)
         assert await greeted(number) == b"welcome"
         assert port.heard < 40
     port.listener.close()

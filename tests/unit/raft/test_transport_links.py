@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.raft.messages import (
     AppendReply,
@@ -24,7 +25,7 @@ from oncekeeper.raft.messages import (
 )
 from oncekeeper.raft.transport.connection import ROLE
 from oncekeeper.raft.transport.transport import LinkTimings
-from tests.support.links import CLUSTER, eventually, linked, make, running, two
+from tests.support.links import CLUSTER, linked, make, running, two
 from tests.support.raft_bomb import BOMB, went_off
 
 pytestmark = pytest.mark.usefixtures("run")
@@ -35,7 +36,9 @@ async def test_two_voters_make_one_link_and_messages_pass_both_ways_in_order():
         for term in range(100):
             assert one.send("n2", StaleTerm(term))
             assert other.send("n1", AppendReply(term, 0, 0))
-        await eventually(lambda: len(ear_one.heard) == len(ear_other.heard) == 100)
+        await eventually_async(
+            "all messages arrive", lambda: len(ear_one.heard) == len(ear_other.heard) == 100
+        )
         assert ear_other.heard == [("n1", StaleTerm(term)) for term in range(100)]
         assert ear_one.heard == [("n2", AppendReply(term, 0, 0)) for term in range(100)]
         assert (ear_one.events, ear_other.events) == ([("up", "n2")], [("up", "n1")])
@@ -47,8 +50,12 @@ async def test_a_link_that_breaks_is_reported_on_both_sides_and_made_again():
         connection = one.peers["n2"].connection
         assert connection is not None
         connection.close()
-        await eventually(lambda: ear_one.events == [("up", "n2"), ("down", "n2"), ("up", "n2")], "n1")
-        await eventually(lambda: ear_other.events == [("up", "n1"), ("down", "n1"), ("up", "n1")], "n2")
+        await eventually_async(
+            "n1 is linked again", lambda: ear_one.events == [("up", "n2"), ("down", "n2"), ("up", "n2")]
+        )
+        await eventually_async(
+            "n2 is linked again", lambda: ear_other.events == [("up", "n1"), ("down", "n1"), ("up", "n1")]
+        )
 
 
 async def test_a_write_to_a_socket_that_is_closed_already_ends_the_link_and_not_the_node():
@@ -63,11 +70,13 @@ async def test_a_write_to_a_socket_that_is_closed_already_ends_the_link_and_not_
 
     (one, ear_one), (other, _) = make("n1", ports := two()), make("n2", ports)
     async with running(one, other):
-        await eventually(lambda: one.has_room("n2"))
+        await eventually_async("the link is up", lambda: one.has_room("n2"))
         connection: Any = one.peers["n2"].connection
         connection._transport = Closed(connection._transport)
         one.send("n2", StaleTerm(1))
-        await eventually(lambda: ear_one.events == [("up", "n2"), ("down", "n2"), ("up", "n2")], "n1")
+        await eventually_async(
+            "n1 is linked again", lambda: ear_one.events == [("up", "n2"), ("down", "n2"), ("up", "n2")]
+        )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +92,7 @@ async def test_who_is_not_a_peer_gets_no_link(changes: dict[str, Any]):
     ports = two()
     (one, ear_one), (other, ear_other) = make("n1", ports), make("n2", ports, **changes)
     async with running(one, other):
-        await eventually(lambda: one.strangers >= 3, "tried and refused")
+        await eventually_async("it is refused three times", lambda: one.strangers >= 3)
         assert (ear_one.events, ear_other.events) == ([], [])
         assert (ear_one.heard, ear_other.heard) == ([], [])
 
@@ -92,7 +101,7 @@ async def test_an_acceptor_without_the_secret_is_not_believed_by_its_dialler():
     ports = two()
     (one, _), (other, ear_other) = make("n1", ports, secret=b"x" * 32), make("n2", ports)
     async with running(one, other):
-        await eventually(lambda: one.strangers >= 2)
+        await eventually_async("it is refused twice", lambda: one.strangers >= 2)
         assert ear_other.events == []
 
 
@@ -130,7 +139,7 @@ async def test_a_strangers_bytes_close_the_connection_run_nothing_and_get_no_ans
         writer.write(data)
         with contextlib.suppress(ConnectionResetError):  # closed with our bytes unread: as good
             assert await reader.read() == b""
-        await eventually(lambda: one.strangers == 1)
+        await eventually_async("it is refused", lambda: one.strangers == 1)
         assert (ear.events, ear.heard, went_off()) == ([], [], False)
         writer.close()
 
@@ -162,16 +171,16 @@ async def test_a_recorded_handshake_proves_nothing_a_second_time():
             assert isinstance(answer, Challenge)
             mine = proof or forger.proof(b"dial", hello, answer.node_id, answer.nonce)
             writer.write(encode(Proof(mine)))
-            await eventually(lambda: ear.events or one.strangers)
+            await eventually_async("it is let in or refused", lambda: ear.events or one.strangers)
             writer.close()
             return mine
 
         recorded = await dial(None)
         assert ear.events == [("up", "n2")]
-        await eventually(lambda: len(ear.events) == 2)
+        await eventually_async("the link is down", lambda: len(ear.events) == 2)
         ear.events.clear()
         await dial(recorded)
-        await eventually(lambda: one.strangers == 1)
+        await eventually_async("it is refused", lambda: one.strangers == 1)
         assert ear.events == []
 
 
@@ -180,19 +189,21 @@ async def test_a_peers_malformed_frame_closes_its_link():
         connection = other.peers["n1"].connection
         assert connection is not None
         connection.write(struct.pack(">IB", 5, 1) + b"\xc1\xc1\xc1\xc1")
-        await eventually(lambda: ear.events[-2:] == [("down", "n2"), ("up", "n2")])
+        await eventually_async(
+            "the link is up again", lambda: ear.events[-2:] == [("down", "n2"), ("up", "n2")]
+        )
         assert ear.heard == []
 
 
 async def test_a_silent_link_is_closed_and_a_quiet_one_is_kept():
     async with linked() as (one, ear, other, _):
         heard_at = one.peers["n2"].connection.heard_at  # type: ignore[union-attr]
-        await eventually(lambda: one.peers["n2"].connection.heard_at > heard_at)  # type: ignore[union-attr]
+        await eventually_async("the peer is heard", lambda: one.peers["n2"].connection.heard_at > heard_at)  # type: ignore[union-attr]
         assert ear.events == [("up", "n2")]
         # The other goes mute, as behind a black hole.
         assert other._pinger is not None
         other._pinger.cancel()
-        await eventually(lambda: ("down", "n2") in ear.events)
+        await eventually_async("the link is down", lambda: ("down", "n2") in ear.events)
 
 
 async def test_the_send_window_holds_back_and_its_reopening_is_told():
@@ -207,9 +218,9 @@ async def test_the_send_window_holds_back_and_its_reopening_is_told():
             sent += 1
             assert sent < 1000
         reading.resume_reading()
-        await eventually(lambda: ear.writables == 1)
+        await eventually_async("there is room again", lambda: ear.writables == 1)
         one.send("n2", big)
-        await eventually(lambda: len(ear_other.heard) == sent + 1, "none was lost")
+        await eventually_async("all messages arrive", lambda: len(ear_other.heard) == sent + 1)
 
 
 async def test_a_dial_whose_first_packet_is_dropped_is_given_up_and_tried_again():
@@ -236,6 +247,6 @@ async def test_a_dial_whose_first_packet_is_dropped_is_given_up_and_tried_again(
 
         other._dial = counted  # type: ignore[method-assign]
         async with running(other):
-            await eventually(lambda: dials >= 2, "two dials given up")
+            await eventually_async("two dials are given up", lambda: dials >= 2)
         for filler in fillers:
             filler.close()

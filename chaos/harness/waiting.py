@@ -1,0 +1,45 @@
+"""Waits for a condition, with a deadline. Benchmarks, fault scenarios and tests all wait in this way."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+WAIT_S = 120.0
+"""Far more than anything takes on a quiet machine. A busy one may need it."""
+
+
+class NotInTime(AssertionError):
+    """A condition did not become true in time. The message says what was seen last."""
+
+
+def eventually(what: str, look: Callable[[], T | None], seconds: float = WAIT_S, pause_s: float = 0.0) -> T:
+    """Calls ``look`` until it returns something true, and returns that. Raises NotInTime at the deadline.
+
+    Without ``pause_s`` the pauses grow from 20 to 100 ms, because a question to the nodes slows them."""
+    began = time.monotonic()
+    while not (seen := look()):
+        waited = _waited(began, seconds, what, seen)
+        time.sleep(pause_s or min(0.02 + waited / 20, 0.1))
+    return seen
+
+
+async def eventually_async(what: str, look: Callable[[], T | None], seconds: float = WAIT_S) -> T:
+    """The same for a condition that the running event loop brings about."""
+    began = time.monotonic()
+    while not (seen := look()):
+        _waited(began, seconds, what, seen)
+        await asyncio.sleep(0.005)
+    return seen
+
+
+def _waited(began: float, seconds: float, what: str, seen: object) -> float:
+    """Returns the seconds since ``began``. Raises NotInTime if they are too many."""
+    waited = time.monotonic() - began
+    if waited > seconds:
+        raise NotInTime(f"not within {seconds:g} s: {what}; seen last: {seen!r}")
+    return waited
