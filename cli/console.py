@@ -59,7 +59,7 @@ def console(
     if supervisor:
         import signal
 
-        from oncekeeper.node.cluster.supervisor import die_with
+        from oncekeeper.node.cluster.spawning import die_with
 
         die_with(supervisor, signal.SIGTERM)
     api = connect(cluster)

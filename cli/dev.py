@@ -32,7 +32,7 @@ from oncekeeper.cli.starting import wait_ready
 from oncekeeper.declarations.includes import python_files
 from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
 from oncekeeper.node.cluster.locks import hold_lock, is_held
-from oncekeeper.node.cluster.supervisor import child_environment, node_command
+from oncekeeper.node.cluster.spawning import spawn_node
 
 MARK = "made-by-dev"  # the file in a data directory that `dev` may delete
 NODE = "n1"
@@ -216,15 +216,7 @@ class DevNode:
         self.stop()
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        with (self._cluster.node_dir(NODE) / "node.log").open("ab") as out:
-            return subprocess.Popen(
-                [*node_command(self._cluster, NODE, os.getpid()), "--standby"],
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=out,
-                start_new_session=True,  # Ctrl-C reaches only us, and we let the node finish its tasks
-                env=child_environment(),
-            )
+        return spawn_node(self._cluster, NODE, "--standby", stdin=subprocess.PIPE)
 
     def _show_log(self) -> None:
         while True:

@@ -27,7 +27,7 @@ from oncekeeper.node.cluster.directory import (
     refuse_nodeless,
 )
 from oncekeeper.node.cluster.locks import hold_lock
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from oncekeeper.node.history.model import HistoryAway
 
 OUTPUT_LINES = 12

@@ -24,7 +24,8 @@ from oncekeeper.node.cluster.directory import is_this_machine, read_secret
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.locks import Locked, hold_lock
 from oncekeeper.node.cluster.log_files import rotate_own
-from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S, die_with
+from oncekeeper.node.cluster.spawning import die_with
+from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S
 
 
 def parse_flags(pairs: list[str]) -> dict[str, str]:

@@ -21,7 +21,7 @@ from oncekeeper.chaos.bench.processes import MB, ProcessMemory, memory
 from oncekeeper.cli.output import CliError
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 
 BATCH = 1_000
 LOOKUPS = 300

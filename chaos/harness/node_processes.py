@@ -6,14 +6,13 @@ handle, never by a name, and the kernel kills it when our own process ends.
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
 
 from oncekeeper.node.cluster.directory import ClusterDirectory
-from oncekeeper.node.cluster.supervisor import child_environment, node_command
+from oncekeeper.node.cluster.spawning import spawn_node
 
 END_S_MAX = 60.0
 
@@ -31,18 +30,10 @@ class NodeProcesses:
         self, node: str, settings: Mapping[str, object] | None = None, env: Mapping[str, str] | None = None
     ) -> None:
         """Starts one node. ``settings`` and ``env`` are for this start only."""
-        command = node_command(self.cluster, node, os.getpid())
-        for key, value in (settings or {}).items():
-            command += ["--set", f"{key}={value}"]
-        with (self.cluster.node_dir(node) / "node.log").open("ab") as out:
-            self.processes[node] = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=out,
-                start_new_session=True,  # Ctrl-C at the terminal reaches our own process only
-                env={**child_environment(), **self.environment, **(env or {})},
-            )
+        options = [word for key, value in (settings or {}).items() for word in ("--set", f"{key}={value}")]
+        self.processes[node] = spawn_node(
+            self.cluster, node, *options, env={**self.environment, **(env or {})}
+        )
 
     def kill(self, *nodes: str) -> None:
         """Sends SIGKILL, and waits until the processes are gone."""

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 
 from oncekeeper.chaos.strike_and_heal import Fault
 from oncekeeper.node.cluster.directory import ClusterDirectory
-from oncekeeper.node.cluster.supervisor import child_environment, die_with
+from oncekeeper.node.cluster.spawning import child_environment, die_with
 
 PAUSE_S: Final = 0.005
 SLOW_S: Final = 0.2

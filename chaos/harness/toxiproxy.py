@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.node.cluster.directory import free_ports
-from oncekeeper.node.cluster.supervisor import die_with
+from oncekeeper.node.cluster.spawning import die_with
 
 VERSION = "v2.12.0"
 VARIABLE = "ONCEKEEPER_TOXIPROXY"

@@ -15,7 +15,7 @@ from oncekeeper.cli.preparing import check_application
 from oncekeeper.cli.task_files import opened, tasks_in
 from oncekeeper.loading import load_app
 from oncekeeper.node.cluster.config import ConfigError
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from oncekeeper.text.text_files import BadText
 
 ASK_S = 60

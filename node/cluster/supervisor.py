@@ -15,7 +15,6 @@ import contextlib
 import json
 import os
 import signal
-import site
 import subprocess
 import sys
 import time
@@ -24,14 +23,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import oncekeeper
-from oncekeeper.host.systems import signal_at_end_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import ConfigError, load_config, load_with_origins
 from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, open_cluster, refuse_taken_ports
 from oncekeeper.node.cluster.files import CertFiles, ClusterError
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held, live_holder, lock_holder, signal_holder
 from oncekeeper.node.cluster.log_files import rotate, rotate_own
+from oncekeeper.node.cluster.spawning import die_with, node_command, spawn
 
 EXIT_BAD_CONFIG = 2
 EXIT_LOCKED = 75  # EX_TEMPFAIL: another process is this node
@@ -325,31 +323,10 @@ class StopTime:
 # --- starting processes ---------------------------------------------------------------------------
 
 
-def node_command(cluster: ClusterDirectory, node: str, die_with: int = 0) -> list[str]:
-    # -P: do not import modules from the current directory. They could have the names of ours.
-    command = [sys.executable, "-P", "-m", "oncekeeper.node", "--config", str(cluster.config_path(node))]
-    return [*command, "--die-with", str(die_with)] if die_with else command
-
-
 def console_command(cluster: ClusterDirectory) -> list[str]:
     """The console ends with the supervisor, so nobody has to adopt it."""
     command = [sys.executable, "-P", "-m", "oncekeeper", "console", "--cluster", str(cluster.dir)]
     return [*command, "--supervisor", str(os.getpid())]
-
-
-def child_environment() -> dict[str, str]:
-    """Returns our environment, with PYTHONPATH changed if a new interpreter would not find this package by itself.
-
-    That is so in a checkout that we found by our import path. An installed package needs nothing: site-packages in
-    PYTHONPATH would come before the standard library. Nor does a checkout that is installed as editable: its
-    folders ``node``, ``raft`` and ``tests`` would come before modules of the user's in site-packages.
-    """
-    root = str(Path(oncekeeper.__file__).resolve().parents[1])
-    installed = map(os.path.realpath, [*site.getsitepackages(), site.getusersitepackages()])
-    if root in installed or root not in map(os.path.realpath, sys.path):
-        return dict(os.environ)
-    paths = [*os.environ.get("PYTHONPATH", "").split(os.pathsep), root]
-    return dict(os.environ) | {"PYTHONPATH": os.pathsep.join(dict.fromkeys(filter(None, paths)))}
 
 
 def refuse_other_user(cluster: ClusterDirectory) -> None:
@@ -395,23 +372,7 @@ def start_supervisor(
 
 def _start_background(command: list[str], output: Path) -> subprocess.Popen[bytes]:
     rotate(output)  # also for a process that fails at each start, before it can do so itself
-    with output.open("ab") as out:
-        return subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
-            start_new_session=True,
-            env=child_environment(),
-        )
-
-
-def die_with(parent: int, number: signal.Signals) -> None:
-    """Lets this process get a signal when ``parent`` ends.
-    So a demo leaves no processes behind, even if it is killed."""
-    signal_at_end_of(parent, number)
-    if os.getppid() != parent:
-        sys.exit(1)  # the parent had ended before the call
+    return spawn(command, output)
 
 
 # --- the supervisor as a process of its own -------------------------------------------------------

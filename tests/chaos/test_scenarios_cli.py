@@ -18,7 +18,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.catalog import CATALOG, chosen
 from oncekeeper.chaos.strike_and_heal import Fault, Faults
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.ctrl_c import listen_to_ctrl_c
 
 ROOT = Path(__file__).resolve().parents[2]

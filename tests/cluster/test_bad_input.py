@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from oncekeeper.node.cluster.directory import create
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import oncekeeper, write_app
 
 

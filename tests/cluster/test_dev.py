@@ -14,7 +14,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.dev import MARK
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import APP, command, oncekeeper, show_task, write_app
 
 

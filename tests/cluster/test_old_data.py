@@ -17,7 +17,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.console.store import Note, Store, View
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper, show_task, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
 

@@ -152,7 +152,7 @@ def test_make_puts_our_package_and_nothing_else_on_the_import_path(tmp_path: Pat
     folder ``node`` would be taken for a module that the user has installed."""
     look = f"""
 from importlib.machinery import PathFinder
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 print([name for name in {("oncekeeper", *LINKED)} if PathFinder.find_spec(name)])
 print(child_environment().get("PYTHONPATH"))
 """

@@ -23,7 +23,7 @@ from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.node.cluster.incarnation import Incarnations
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.powerloss import PowerLossRecorder, Recording
 from tests.support.real_cluster import RealCluster
 from tests.support.real_submit import heard_of

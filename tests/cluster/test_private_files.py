@@ -13,7 +13,7 @@ from oncekeeper.client import Client
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.node.cluster.directory import free_ports, read_secret
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 
 APP = """
 from pathlib import Path

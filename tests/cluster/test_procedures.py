@@ -19,7 +19,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import free_ports
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.postgres import running_postgres
 from tests.support.procedures import procedure

@@ -9,7 +9,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import exists, open_cluster
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command
 from tests.support.ctrl_c import listen_to_ctrl_c
 

@@ -25,7 +25,7 @@ from oncekeeper.console.server import ConsoleServer
 from oncekeeper.console.settings import BadSettings, SignIn, read_settings
 from oncekeeper.console.sign_in import SignInProvider
 from oncekeeper.node.cluster.directory import create
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command
 from tests.support.openid_provider import CLIENT, SECRET, OpenIdProvider, openid_provider
 

@@ -20,7 +20,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import parse_id
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.real_kafka import PARTITIONS, KafkaCluster, working_on
 from tests.support.real_submit import heard_of
 from tests.support.served_cluster import HANDLERS, Load

@@ -24,7 +24,7 @@ from oncekeeper.chaos.local_kafka.fetch import (
 )
 from oncekeeper.chaos.local_kafka.layout import FILE, KafkaError
 from oncekeeper.node.cluster.directory import free_ports
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.ctrl_c import listen_to_ctrl_c
 from tests.support.kafka_broker import create_topic, produce, started, stored

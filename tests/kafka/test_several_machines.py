@@ -19,7 +19,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.node.cluster.directory import free_ports, open_cluster
 from oncekeeper.node.cluster.locks import signal_holder
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 
 APP = """

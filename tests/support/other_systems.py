@@ -13,7 +13,7 @@ from importlib.metadata import distribution
 from pathlib import Path
 from types import SimpleNamespace
 
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 
 MACOS, WINDOWS = "darwin", "win32"
 STUBS = Path(str(distribution("mypy").locate_file("mypy/typeshed/stdlib")))

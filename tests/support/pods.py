@@ -17,7 +17,7 @@ import yaml
 
 from oncekeeper.node.cluster.containers import write_files
 from oncekeeper.node.cluster.directory import free_ports
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 KUBERNETES = DEPLOY / "kubernetes"

@@ -12,7 +12,7 @@ from oncekeeper.chaos.bench.live.cases import BACKLOG, CASES, HTTP, OUTAGE, PACE
 from oncekeeper.chaos.bench.live.traffic import Figures, LiveTraffic
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median
 from oncekeeper.chaos.bench.nodes import BenchNodes
-from oncekeeper.node.cluster.supervisor import child_environment
+from oncekeeper.node.cluster.spawning import child_environment
 
 MODULE = "oncekeeper.chaos.bench.live.app"
 APP = f"{MODULE}:app"
