@@ -56,7 +56,7 @@ class BenchNodes(NodeProcesses):
         """Stops all nodes, and kills them if they take too long."""
         with suppress(subprocess.TimeoutExpired):
             self.stop(*self.processes, seconds=STOP_S_MAX)
-        self.kill(*self.processes)
+        super().close()
 
     def rows(self) -> list[dict[str, Any]]:
         """Returns the status that each node reports."""

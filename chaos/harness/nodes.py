@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import sqlite3
 import threading
@@ -15,20 +14,17 @@ from typing import Any
 
 import oncekeeper
 from oncekeeper.chaos.harness.network_faults import NetworkFaults
-from oncekeeper.chaos.harness.node_processes import NodeProcesses
+from oncekeeper.chaos.harness.node_processes import OWN_STATUS, NodeProcesses
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
-from oncekeeper.chaos.harness.waiting import NotInTime, eventually
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.strike_and_heal import Fault, Faults, now_ns
 from oncekeeper.chaos.workload.sink import Sink
 from oncekeeper.chaos.workload.traps import HOME
 from oncekeeper.chaos.workload.wrapped import APP, APP_DIR
-from oncekeeper.client import Client
-from oncekeeper.connection.api_client import ApiClient, NoReply
-from oncekeeper.connection.discovery import http_token
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
-from oncekeeper.node.cluster.directory import ClusterDirectory, create, read_secret
+from oncekeeper.node.cluster.directory import ClusterDirectory, create
 
 # Short times, so that the sessions of dead nodes lapse soon. They have the same proportions as the defaults.
 SETTINGS: dict[str, object] = {
@@ -43,7 +39,6 @@ SETTINGS: dict[str, object] = {
 OWN_APP = "oncekeeper.chaos.workload.app:app"
 ROOT = Path(oncekeeper.__file__).resolve().parents[1]
 LOOK_S = 0.1
-ASK_S = 1.0  # needed because a suspended node still accepts connections, but never answers
 WAIT_S = 60.0
 
 
@@ -69,6 +64,8 @@ class Target:
 
 
 class Nodes(NodeProcesses):
+    wait_s = WAIT_S
+
     def __init__(
         self, folder: Path, server: Toxiproxy, target: Target, settings: Mapping[str, object] | None = None
     ) -> None:
@@ -94,8 +91,6 @@ class Nodes(NodeProcesses):
         self.history = h.History()
         self.history.sink_is_exact = self.is_own
         self.faults = Faults(self.history)
-        self.token = http_token(read_secret(self.cluster.dir))
-        self._client: Client | None = None
         self._watching = threading.Event()
         self._watchers: list[threading.Thread] = []
         self._positions: dict[int, int] = {}
@@ -108,11 +103,9 @@ class Nodes(NodeProcesses):
             self.faults.heal_all()
         finally:
             self._watching.set()
-            self.kill(*self.processes)
+            super().close()
             for watcher in self._watchers:
                 watcher.join(5)
-            if self._client is not None:
-                self._client.close()
 
     def start(
         self, *nodes: str, settings: Mapping[str, object] | None = None, env: Mapping[str, str] | None = None
@@ -133,13 +126,7 @@ class Nodes(NodeProcesses):
 
     def died(self, *nodes: str, seconds: float = WAIT_S) -> str:
         """Waits until one of these nodes has been killed by itself or by a handler, and returns its name."""
-
-        def dead() -> str | None:
-            return next((each for each in nodes or tuple(self.processes) if not self.is_running(each)), None)
-
-        node = eventually(f"one of {', '.join(nodes or self.names)} dies", dead, seconds)
-        self.processes.pop(node).wait()
-        return node
+        return self.first_to_end(*nodes, seconds=seconds)[0]
 
     def witness_path(self, node: str) -> Path:
         return self.cluster.node_dir(node) / "witness.jsonl"
@@ -147,106 +134,30 @@ class Nodes(NodeProcesses):
     def raft_dir(self, node: str) -> Path:
         return self.cluster.node_dir(node) / "raft"
 
-    @property
-    def client(self) -> Client:
-        if self._client is None:
-            self._client = Client(self.cluster.dir)
-        return self._client
-
     # --- asking -----------------------------------------------------------------------------------------------
 
-    def ask(self, node: str, path: str, seconds: float = ASK_S) -> dict[str, Any] | None:
-        """Sends a GET request to this node. Returns its answer, or None if it does not answer in time."""
-        status, document = self._ask(node, "GET", path, None, seconds)
-        return document if status == 200 else None
-
     def post(self, path: str, body: object, seconds: float = 5.0) -> tuple[int, dict[str, Any]]:
-        """Sends a POST request to one node after the other until one answers. Returns status and document, or (0,
-        {})."""
+        """Sends a POST request to one node after the other until one answers. Returns the status and the document.
+        The status is 0 if none answers."""
         for node in self.running():
             status, document = self._ask(node, "POST", path, json.dumps(body).encode(), seconds)
             if status:
                 return status, document
         return 0, {}
 
-    def _ask(
-        self, node: str, method: str, path: str, body: bytes | None, seconds: float
-    ) -> tuple[int, dict[str, Any]]:
-        address = str(self.cluster.peers[node].http)
-        nodes = ApiClient([address], self.token)
-        try:
-            reply = nodes.ask_one(address, method, path, body, timeout_s=seconds, connect_s=seconds)
-            return reply.status, reply.document()
-        except (NoReply, ValueError):
-            return 0, {}
-        finally:
-            nodes.close()
-
-    def status(self) -> dict[str, Any] | None:
-        return next((found for node in self.running() if (found := self.ask(node, "/v1/status", 5.0))), None)
-
-    def roles(self) -> dict[str, tuple[str, int]]:
-        """Returns the role and the term that each node reports, for all nodes that answer."""
-        found = {node: self.ask(node, "/v1/status?local=1") for node in self.running()}
-        return {node: (str(one["role"]), int(one["term"])) for node, one in found.items() if one}
-
     def term(self) -> int:
         """Returns the latest term that a node reports. Waits until one answers."""
         return eventually(
-            "a node tells its term", lambda: max((t for _, t in self.roles().values()), default=0)
+            "a node tells its term", lambda: max((t for _, t in self.roles().values()), default=0), WAIT_S
         )
-
-    def leader(self, among: tuple[str, ...] = ()) -> str:
-        """Returns the node that reports to be the leader. If there are several, the one with the latest term."""
-
-        def look() -> str | None:
-            led = [
-                (term, node)
-                for node, (role, term) in self.roles().items()
-                if role == "leader" and (not among or node in among)
-            ]
-            return max(led)[1] if led else None
-
-        return eventually("a leader", look)
 
     def followers(self) -> tuple[str, ...]:
         leader = self.leader()
         return tuple(node for node in self.names if node != leader)
 
-    def wait_up(self, *nodes: str) -> None:
-        wanted = nodes or self.running()
-
-        def all_take_work() -> bool:
-            for node in wanted:
-                if not self.is_running(node):
-                    log = (self.cluster.node_dir(node) / "node.log").read_text("utf-8", "replace")
-                    code = self.processes[node].returncode if node in self.processes else None
-                    raise NotInTime(f"{node} ended with code {code} while it should take work: {log[-500:]}")
-            answers = [self.ask(node, "/v1/status?local=1") for node in wanted]
-            return all(each and each["takes_work"] for each in answers)
-
-        eventually(f"{', '.join(wanted)} take work", all_take_work)
-
-    def wait_idle(self, seconds: float) -> dict[str, Any]:
-        """Waits until no task runs or waits, except suspects that need a person, and every position is
-        committed."""
-        seen: dict[str, Any] = {}
-
-        def idle() -> bool:
-            seen.clear()
-            seen.update(self.status() or {})
-            return (
-                bool(seen)
-                and seen["idle"]
-                and seen["tasks"]["suspect"] == seen["held"]
-                and all(row["committed"] == row["end"] for row in seen["partitions"])
-            )
-
-        try:
-            eventually("the cluster is idle", idle, seconds, 0.1)
-        except NotInTime as error:
-            raise NotInTime(f"{error}: {json.dumps(seen)[:2000]}") from None
-        return seen
+    def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
+        """By default only for those that run, because a fault may have ended a node."""
+        super().wait_up(*(nodes or self.running()), seconds=seconds)
 
     # --- faults -----------------------------------------------------------------------------------------------
 
@@ -267,7 +178,7 @@ class Nodes(NodeProcesses):
         def send(number: signal.Signals) -> None:
             for node in nodes:
                 if self.is_running(node):
-                    os.kill(self.pid(node), number)
+                    self.signal(node, number)
 
         return Fault("paused", nodes, lambda: send(signal.SIGSTOP), lambda: send(signal.SIGCONT))
 
@@ -279,7 +190,7 @@ class Nodes(NodeProcesses):
             if not self.is_running(node):
                 answer = None
             else:
-                answer = self.ask(node, "/v1/status?local=1", 0.5)
+                answer = self.ask(node, OWN_STATUS, 0.5)
                 self._look_at_memory(node)
             term = int(answer["term"]) if answer and answer["role"] == "leader" else 0
             if term != led:

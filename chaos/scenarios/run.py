@@ -161,7 +161,7 @@ def _play_on(nodes: Nodes, run: Run, plan: ScenarioPlan) -> None:
             stage.flow()
         finally:
             load.stop()
-        status = nodes.wait_idle(IDLE_S)
+        status = nodes.wait_idle(IDLE_S, committed=True)
     except (NotInTime, ToxiproxyFailed) as error:
         run.wrong.append(str(error))
         return

@@ -88,13 +88,13 @@ class Cluster(NodeProcesses):
         self.pids: dict[str, int] = {}
 
     def close(self) -> None:
-        self.kill(*self.processes)
+        super().close()
         self._api.close()
 
     def strike(self, node: str, fault: str) -> None:
         """Lets ``tend`` end a node: it is killed at once, or after it was frozen; or it stops by itself."""
         if fault != "kill":
-            self.processes[node].send_signal(signal.SIGSTOP if fault == "freeze" else signal.SIGTERM)
+            self.signal(node, signal.SIGSTOP if fault == "freeze" else signal.SIGTERM)
         at = time.time() + {"kill": 0, "freeze": FROZEN_S, "stop": STOPS_S}[fault]
         self._kill_at[node] = min(at, self._kill_at.get(node, at))
 
@@ -109,7 +109,7 @@ class Cluster(NodeProcesses):
                 self.start_node(node, env={NODE_VARIABLE: node})
                 self.pids[node] = self.pid(node)
             elif not self.is_running(node) and node not in self._kill_at:
-                log = (self.cluster.node_dir(node) / "node.log").read_text()
+                log = self.log_text(node)
                 raise RuntimeError(f"{node} has ended by itself:\n{log[-3000:]}")
         return len(due)
 
@@ -122,7 +122,7 @@ class Cluster(NodeProcesses):
 
     def has_lapses(self) -> bool:
         """Whether one process of a node has opened two sessions, so that it must have lost the first."""
-        logs = {node: (self.cluster.node_dir(node) / "node.log").read_text() for node in self.names}
+        logs = {node: self.log_text(node) for node in self.names}
         incarnations = [
             incarnation for node, log in logs.items() for incarnation in log.split(f"node {node}, pid ")
         ]
@@ -130,7 +130,7 @@ class Cluster(NodeProcesses):
 
     def is_whole(self) -> bool:
         try:
-            nodes = self.ask("GET", "/v1/status")["nodes"]
+            nodes = self.request("GET", "/v1/status")["nodes"]
         except NoAnswer:
             return False
         return not self._kill_at and sum(row["takes_work"] for row in nodes) == len(self.names)
@@ -142,7 +142,7 @@ class Cluster(NodeProcesses):
         groups = [ids[at : at + 1000] for ids in groups for at in range(0, len(ids), 1000)]
         while groups:
             ids = groups.pop()
-            counts = self.ask("POST", "/v1/tasks/states", {"ids": ids})["states"]
+            counts = self.request("POST", "/v1/tasks/states", {"ids": ids})["states"]
             if len(counts) > 1:
                 groups += ids[: len(ids) // 2], ids[len(ids) // 2 :]
             else:
@@ -152,7 +152,7 @@ class Cluster(NodeProcesses):
     def end_in_history(self, task_id: str) -> str:
         """Returns how a task has ended, also if the ledger has forgotten it; empty if it has not."""
         try:
-            task = self.ask("GET", f"/v1/tasks/{task_id}")
+            task = self.request("GET", f"/v1/tasks/{task_id}")
         except Refused:
             return ""
         endings = {each["ending"] for each in task["attempts"]}
@@ -164,13 +164,13 @@ class Cluster(NodeProcesses):
     def why_suspected(self, task_id: str, fence: int) -> str:
         """Returns why this claim of a task became a suspect; empty if it has not."""
         try:
-            events = self.ask("GET", f"/v1/tasks/{task_id}")["events"]
+            events = self.request("GET", f"/v1/tasks/{task_id}")["events"]
         except Refused:
             return ""
         found = (each["what"] for each in events if (each["kind"], each["fence"]) == ("suspected", fence))
         return next(found, "")
 
-    def ask(self, method: str, path: str, body: object = None, node: str = "") -> dict[str, Any]:
+    def request(self, method: str, path: str, body: object = None, node: str = "") -> dict[str, Any]:
         """Asks this node, or the first one that answers. Raises NoAnswer, or Refused."""
         content = None if body is None else json.dumps(body).encode()
         for name in [node] if node else [name for name in self.names if name not in self._kill_at]:

@@ -59,7 +59,7 @@ class User:
         def tell(order: str) -> None:
             for _ in turns(self._over):
                 with suppress(NoAnswer):
-                    self._cluster.ask("POST", f"/v1/queues/{queue}/{order}", {})
+                    self._cluster.request("POST", f"/v1/queues/{queue}/{order}", {})
                     return
 
         tell("pause")
@@ -112,7 +112,7 @@ def pull(cluster: Cluster, node: str, module: ModuleType, jobs: list[str], over:
         }
         pid = cluster.pids[node]
         try:
-            tasks = cluster.ask("POST", "/v1/pull", body, node)["tasks"]
+            tasks = cluster.request("POST", "/v1/pull", body, node)["tasks"]
         except (NoAnswer, Refused):  # a node that starts does not know the handlers yet
             over.wait(AGAIN_S)
             continue
@@ -150,7 +150,7 @@ def _run_pulled(
     with suppress(Over):
         for _ in turns(over):
             with suppress(NoAnswer):
-                late = cluster.ask("POST", "/v1/pull/answers", body, node)["late"]
+                late = cluster.request("POST", "/v1/pull/answers", body, node)["late"]
                 if not late or late[0]["outcome"] != "running":
                     return
 
@@ -159,7 +159,7 @@ def rule_on_held(cluster: Cluster, witness: Witness, facts: Facts, look: Callabl
     """Does what a careful person does: looks for the effect of each task that is held, and tells the cluster.
 
     ``look`` brings the facts up to date."""
-    held = [row for row in cluster.ask("GET", "/v1/suspects?limit=1000")["suspects"] if row["held"]]
+    held = [row for row in cluster.request("GET", "/v1/suspects?limit=1000")["suspects"] if row["held"]]
     if held:
         look()
     for row in held:
@@ -171,7 +171,7 @@ def rule_on_held(cluster: Cluster, witness: Witness, facts: Facts, look: Callabl
         witness.write("act", job, n, act="rule", answer=verdict, asked=time.time(), reason=row["reason"])
         with suppress(Refused):  # a late answer has decided meanwhile
             body = {"ids": [row["id"]], "fences": [row["fence"]], "verdict": verdict}
-            cluster.ask("POST", "/v1/suspects/rule", body)
+            cluster.request("POST", "/v1/suspects/rule", body)
 
 
 def cancel_stuck(cluster: Cluster, witness: Witness, waits: list[Wait]) -> None:
@@ -179,7 +179,7 @@ def cancel_stuck(cluster: Cluster, witness: Witness, waits: list[Wait]) -> None:
     for wait in waits:
         asked, answer = time.time(), "done"
         try:
-            cluster.ask("POST", f"/v1/tasks/{wait.id}/cancel", {})
+            cluster.request("POST", f"/v1/tasks/{wait.id}/cancel", {})
         except Refused:
             answer = "refused"
         except NoAnswer:

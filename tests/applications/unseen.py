@@ -16,12 +16,12 @@ def shown_by_attention(cluster: Cluster, in_details: bool = False) -> set[str]:
     """Returns the ids of all tasks that the commands of ``attention`` show. Of stuck tasks it names one for each
     cause, and the next when a person has dealt with that one. ``in_details``: the commands with which texts end."""
     shown: set[str] = set()
-    needs = cluster.ask("GET", "/v1/attention")["needs"]
+    needs = cluster.request("GET", "/v1/attention")["needs"]
     for command in {need["detail"].rpartition(": ")[2] if in_details else need["command"] for need in needs}:
         match command.split():
             case ["oncekeeper", "task", "list", *flags]:
                 query = {flag[2:]: value for flag, value in zip(flags[::2], flags[1::2], strict=True)}
-                rows = cluster.ask("GET", f"/v1/tasks?{urlencode(query | {'limit': '1000'})}")["tasks"]
+                rows = cluster.request("GET", f"/v1/tasks?{urlencode(query | {'limit': '1000'})}")["tasks"]
                 shown |= {row["id"] for row in rows}
             case ["oncekeeper", "why", task_id]:
                 shown.add(task_id)
@@ -30,7 +30,7 @@ def shown_by_attention(cluster: Cluster, in_details: bool = False) -> set[str]:
 
 def story_of(cluster: Cluster, task_id: str) -> list[str]:
     try:
-        return list(cluster.ask("GET", f"/v1/tasks/{task_id}/why")["story"])
+        return list(cluster.request("GET", f"/v1/tasks/{task_id}/why")["story"])
     except Refused as error:
         return [str(error)]
 

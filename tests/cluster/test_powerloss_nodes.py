@@ -75,7 +75,7 @@ def judge_what_is_left(
     cluster.history.positions = list(before.positions)
     cluster.start(env={"OK_BOOT_ID": str(uuid.UUID(int=seed + 1))})
     try:
-        cluster.wait_up(up_s)
+        cluster.wait_up(seconds=up_s)
         more = cluster.submit("once", count=50)
         cluster.check()
         assert cluster.effects_of(more) == [1] * 50

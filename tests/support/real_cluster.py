@@ -8,7 +8,6 @@ import sqlite3
 import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from oncekeeper.chaos.scenarios.gather import tell_decisions, tell_log
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.cli.api import Api, connect_directory
 from oncekeeper.cli.output import CliError
-from oncekeeper.client import Client
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import open_log
@@ -75,7 +73,6 @@ class RealCluster(NodeProcesses):
         self.sink = Effects(self.home / "effects")
         self.history = h.History()
         self.keys: dict[TaskId, str] = {}
-        self._client: Client | None = None
         self._apis: dict[tuple[str, ...], Api] = {}
         self._names = 0
         self._watching = threading.Event()
@@ -83,20 +80,9 @@ class RealCluster(NodeProcesses):
 
     # --- start and stop -------------------------------------------------------------------------------------
 
-    def __enter__(self) -> RealCluster:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self.stop_watching()
-        for node in list(self.processes):
-            self.kill(node)
-        self.forget_client()
-
-    def forget_client(self) -> None:
-        """The next one is new, with no file open and no ids leased."""
-        if self._client is not None:
-            self._client.close()
-        self._client = None
+        super().close()
 
     def start(self, *nodes: str, crash_at: str = "", env: Mapping[str, str] | None = None) -> None:
         for node in nodes or self.nodes:
@@ -119,9 +105,6 @@ class RealCluster(NodeProcesses):
         """The nodes that have not ended. The cluster forgets those that have."""
         self.processes = {node: self.processes[node] for node in super().running()}
         return tuple(self.processes)
-
-    def signal(self, node: str, number: signal.Signals) -> None:
-        self.processes[node].send_signal(number)
 
     def pause(self, node: str) -> None:
         """SIGSTOP, at a moment at which the node is not writing the shared log.
@@ -159,12 +142,7 @@ class RealCluster(NodeProcesses):
 
     def died(self) -> str:
         """The node that was killed by itself, or by a handler; its process is reaped."""
-
-        def dead() -> str | None:
-            return next((n for n, process in self.processes.items() if process.poll() is not None), None)
-
-        node = eventually("a node dies", dead)
-        code = self.processes.pop(node).returncode
+        node, code = self.first_to_end()
         assert code == -signal.SIGKILL, f"{node} ended with {code}\n{self.log_text(node)[-3000:]}"
         return node
 
@@ -180,52 +158,11 @@ class RealCluster(NodeProcesses):
         return api
 
     def status(self) -> dict[str, Any] | None:
+        """Asks over the kept connections, because tests ask very often, and each one costs a TLS handshake."""
         try:
             return dict(self.api().get("/v1/status"))
         except CliError:
             return None
-
-    def all_take_work(self) -> bool:
-        """All that were started; one that ended meanwhile does not."""
-        status = self.status()
-        rows = status["nodes"] if status else []
-        return {row["node"] for row in rows if row["takes_work"]} >= self.processes.keys()
-
-    def wait_up(self, seconds: float = WAIT_S) -> None:
-        """Until all that were started take work. Fails at once if one of them has ended."""
-
-        def are_up() -> bool:
-            for node, process in self.processes.items():
-                code = process.poll()
-                assert code is None, f"{node} ended with {code}\n{self.log_text(node)[-3000:]}"
-            return self.all_take_work()
-
-        eventually(f"{', '.join(self.processes)} take work", are_up, seconds)
-
-    def leader(self) -> str:
-        def look() -> str | None:
-            for node in self.processes:
-                with suppress(CliError):
-                    answer = self.api(node).get("/v1/node")
-                    if answer["role"] == "leader":
-                        return node
-            return None
-
-        return eventually("a leader", look)
-
-    def wait_idle(self) -> dict[str, Any]:
-        """Until nothing runs or waits, and no suspect is left but those that wait for a person."""
-        seen: dict[str, Any] = {}
-
-        def idle() -> bool:
-            seen.update(self.status() or {})
-            return bool(seen) and seen["idle"] and seen["tasks"]["suspect"] == seen["held"]
-
-        try:
-            eventually("the cluster is idle", idle)
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{json.dumps(seen, indent=1)}") from None
-        return seen
 
     def cli(self, *arguments: str, expect: int = 0) -> Any:
         """A command as a user types it; its JSON document."""
@@ -233,21 +170,12 @@ class RealCluster(NodeProcesses):
         assert code == expect, f"{arguments}: {code}\n{out}\n{error}"
         return json.loads(out)
 
-    def log_text(self, node: str) -> str:
-        return (self.cluster.node_dir(node) / "node.log").read_text(errors="replace")
-
     def executed(self) -> int:
         """What some live node has in its ledger; 0 where none can say."""
         status = self.status()
         return int(status["tasks"]["executed"]) if status else 0
 
     # --- work -----------------------------------------------------------------------------------------------
-
-    @property
-    def client(self) -> Client:
-        if self._client is None:
-            self._client = Client(self.cluster.dir)
-        return self._client
 
     def name(self) -> str:
         self._names += 1

@@ -6,6 +6,7 @@ The log is looked at past whatever stands between server and cluster: the histor
 from __future__ import annotations
 
 import json
+import signal
 import threading
 import time
 from collections.abc import Mapping
@@ -31,7 +32,7 @@ class ServedCluster(RealCluster):
         self._looking = threading.Lock()
 
     def pause(self, node: str) -> None:
-        self.processes[node].send_signal(19)  # SIGSTOP; there is no file that others wait for
+        self.signal(node, signal.SIGSTOP)  # there is no file that others wait for
 
     def content(self) -> dict[TaskId, bytes]:
         """The body of each task that the log holds now."""
