@@ -16,11 +16,12 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from oncekeeper.app import App, Submitter
+from oncekeeper.chaos.testing.coordinator_driver import Marks
 from oncekeeper.chaos.testing.crashes import Crashes
 from oncekeeper.chaos.testing.facts import Known, facts_of, id_of
 from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
-from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, Marks, MemoryNode
+from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, MemoryNode
 from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client

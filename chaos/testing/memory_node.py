@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Iterator
-from typing import assert_never
 
+from oncekeeper.chaos.testing.coordinator_driver import CoordinatorDriver, Marks
 from oncekeeper.chaos.testing.crashes import Crashes, NodeDied, WorkerDied
 from oncekeeper.chaos.testing.loops import HandlerLoop, check_as_a_worker
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
-from oncekeeper.dedup.ids import TaskId, ids_of
+from oncekeeper.dedup.ids import ids_of
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
@@ -30,7 +27,6 @@ SESSION_TIMEOUT_MS = 4_000
 LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX
 """The timeout of a live node's session, so that the node need not renew it for each second that passes."""
 SLOTS = {"cpu": 2, "io": 4, "async": 4, "isolated": 2, "pulled": 2}
-READ_BYTES_MAX = 1 << 20
 FOR_EVER_MS = 1 << 47
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 _FACTS = {
@@ -42,10 +38,8 @@ _FACTS = {
 _FAILURES = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError, TimeIsUp)
 """A worker takes every exception for the handler's failure. Here the others end the test: Ctrl-C, pytest.fail()."""
 
-Marks = dict[tuple[int, TaskId], Fact]
 
-
-class MemoryNode:
+class MemoryNode(CoordinatorDriver[MemoryWorld]):
     """A node from its start to its death. A node that is started again is a new object with the old ``marks``."""
 
     def __init__(
@@ -57,23 +51,14 @@ class MemoryNode:
         incarnation: int,
         marks: Marks,
     ) -> None:
-        self._world = world
+        super().__init__(world, CoordinatorSettings(node=name, delays=True), incarnation)
+        self.marks = marks
         self._crashes = crashes
         self._loop = loop
-        self.name = name
-        self.incarnation = incarnation
-        self.alive = True
-        self.session = 0
-        self.coordinator = Coordinator(world.ledger, CoordinatorSettings(node=name, delays=True))
-        self.marks = marks  # the work journals: how far each claimed task got in a worker
-        self._asked: deque[m.Propose] = deque()
-        self._works: deque[tuple[Work, int]] = deque()
         self._handed: dict[int, Work] = {}
-        self._events: deque[m.Event] = deque()
-        self._feeding = False
 
     def join(self) -> None:
-        (answer,) = self._world.propose((Join(self.name, self.incarnation, LIVE_TIMEOUT_MS, speaks=NEWEST),))
+        (answer,) = self.world.propose((Join(self.name, self.incarnation, LIVE_TIMEOUT_MS, speaks=NEWEST),))
         assert isinstance(answer, Joined)
         self.session = answer.session
         self.know_handlers()
@@ -84,119 +69,61 @@ class MemoryNode:
     def die(self) -> None:
         """Ends the node. Its session lapses after the usual time."""
         self.alive = False
-        self._world.propose((Join(self.name, self.incarnation, SESSION_TIMEOUT_MS, speaks=NEWEST),))
+        self.world.propose((Join(self.name, self.incarnation, SESSION_TIMEOUT_MS, speaks=NEWEST),))
 
     def know_handlers(self) -> None:
-        self.feed(m.HandlersKnown(self._world.infos, SLOTS))
+        self.feed(m.HandlersKnown(self.world.infos, SLOTS))
 
     def _testify(self) -> None:
         """Reports what the old work journals say, as a restarted node does."""
         facts = tuple(
             Testimony(fence, ids_of([task_id]), fact) for (fence, task_id), fact in self.marks.items()
         )
-        suspects = self._world.ledger.suspects_of(self.name)
+        suspects = self.world.ledger.suspects_of(self.name)
         evidence = {run.suspect.incarnation: Evidence(True, facts) for run in suspects}
-        for batch in testimonies(suspects, evidence, self._world.ledger.version):
-            self._world.propose((Testify(self.name, self.incarnation, batch),))
+        for batch in testimonies(suspects, evidence, self.world.ledger.version):
+            self.world.propose((Testify(self.name, self.incarnation, batch),))
 
     def assign(self) -> None:
-        log, ledger = self._world.log, self._world.ledger
+        log, ledger = self.world.log, self.world.ledger
         nodes = sorted({session.node for session in ledger.sessions.values()})
         owned = owned_by(self.name, log.partitions, nodes) if self.session else frozenset()
         committed = log.committed()
         self.feed(m.Assigned({number: committed[number] for number in owned}))
 
     def beat(self) -> None:
-        self._world.propose((Heartbeat(self.session),))
+        self.world.propose((Heartbeat(self.session),))
 
     def tick(self) -> None:
         self.feed(m.Tick())
 
-    def commit(self) -> None:
-        if positions := self.coordinator.commit_positions():
-            self._world.log.commit(positions)
-        if drops := self.coordinator.delayed_drops():
-            self._world.log.delays.drop(drops)
-
-    # --- the coordinator --------------------------------------------------------------------------------------
-
-    def feed(self, event: m.Event) -> None:
-        self._events.append(event)
-        if self._feeding or not self.alive:
-            return
-        self._feeding = True
-        try:
-            while self._events:
-                now_ms, wall_ms = self._world.now_ms, self._world.wall_ms
-                for effect in self.coordinator.on(self._events.popleft(), now_ms, wall_ms):
-                    self._perform(effect)
-        finally:
-            self._feeding = False
-
-    def _perform(self, effect: m.Effect) -> None:
+    def perform(self, effect: m.Effect) -> None:
         match effect:
-            case m.Propose():
-                self._asked.append(effect)
             case m.Dispatch(work):
-                self._works.append((work, 0))
                 self._handed[work.number] = work
-            case m.Read():
-                self._read(effect)
-            case m.Park(ticket, tasks, notices=notices):
-                self._world.log.park(tasks)
-                self._world.append(notices)
-                self._events.append(m.WasParked(ticket))
-            case m.Confirm(ticket):
-                self._events.append(m.Confirmed(ticket))
-            case m.AskOthers(handlers):
-                # All nodes here have the same application.
-                self._events.append(m.OthersAsked(dict.fromkeys(handlers, False)))
-            case m.Forward():
-                raise AssertionError("all nodes here serve all queues")
-            case m.CheckUnsure():
-                pass  # the task's facts say so, when a person would be asked
-            case m.Remember(attempts):
-                self._world.attempts.extend(attempts)
-            case m.Defer() | m.MoveDelayed() | m.EnqueueDue() | m.LoadDue() | m.FetchDue() | m.LookUp():
-                self._events.append(answer_of_store(self._world.log.delays, effect))
             case m.Release(number, at, count):
                 work = self._handed[number]
                 for task_id in work.ids.part(at, count):
                     self.marks.pop((work.fence, task_id), None)
-            case _:
-                assert_never(effect)
-
-    def _read(self, effect: m.Read) -> None:
-        items = self._world.log.read(effect.partition, effect.offset, effect.tasks_max, READ_BYTES_MAX)
-        end = items[-1].end if items else effect.offset
-        self._events.append(m.WasRead(effect.partition, effect.epoch, tuple(items), end, not items))
+        super().perform(effect)
 
     # --- what it does when it is its turn ---------------------------------------------------------------------
 
     def step(self) -> bool:
         """Answers one proposal, or runs one task. Returns False if there was nothing to do."""
-        if self._asked:
-            self._hear()
+        if self.asked:
+            self.answer_one()
             return True
-        if self._works:
+        if self.works:
             self._work_one()
             return True
         return False
 
-    def hear_all(self) -> None:
-        """Answers all proposals that the node has made to the ledger."""
-        while self._asked and self.alive:
-            self._hear()
-
-    def _hear(self) -> None:
-        asked = self._asked.popleft()
-        self.feed(m.Answers(asked.ticket, self._world.propose(asked.commands)))
-
     def _work_one(self) -> None:
-        work, at = self._works.popleft()
+        work, at = self.works.popleft()
         if at + 1 < len(work.bodies):
-            self._works.appendleft((work, at + 1))
-        started_ms = self._world.wall_ms
+            self.works.appendleft((work, at + 1))
+        started_ms = self.world.wall_ms
         try:
             part = self._run(work, at)
         except NodeDied:
@@ -207,10 +134,10 @@ class MemoryNode:
             self._loop.end_task()
             part = Part(at, 1, Ended.CRASHED, None, "the worker was killed by the test")
             started_ms = 0
-        self.feed(m.Reported((Report(work.number, (part,), started_ms, self._world.wall_ms, 1, 0),)))
+        self.feed(m.Reported((Report(work.number, (part,), started_ms, self.world.wall_ms, 1, 0),)))
 
     def _run(self, work: Work, at: int) -> Part:
-        calls = self._world.calls[work.handler]
+        calls = self.world.calls[work.handler]
         task_id = next(iter(work.ids.part(at, 1)))
         checking = work.mode is Mode.CHECK
         try:
@@ -225,7 +152,7 @@ class MemoryNode:
                 return Part(at, 1, Ended.UNSURE, None, one_line(error), short_trace(error))
         mark = work.fence, task_id
         self.marks[mark] = Fact.STARTED
-        self._world.starts[task_id] += 1
+        self.world.starts[task_id] += 1
         self._loop.begin_task()
         try:
             value = self._crashes.run(task, calls, arguments, self._loop)
@@ -244,7 +171,7 @@ class MemoryNode:
             return
         if (at_ms := self.coordinator.next_look_ms()) is not None:
             yield at_ms
-        world = self._world
+        world = self.world
         later = world.log.delays.due(range(world.log.partitions), FOR_EVER_MS, None, 1_000)
         soonest = next((row.due_ms for row in later if row.due_ms > world.wall_ms), None)
         if soonest is not None:  # due tasks that the coordinator has not loaded yet

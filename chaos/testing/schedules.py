@@ -150,7 +150,7 @@ def reschedule(world: MemoryWorld, task_id: TaskId, due_ms: int) -> bool:
         told = world.nodes[name]
         if told.alive:
             told.feed(m.DelaysChanged(partitions))
-            told.hear_all()
+            told.answer_all()
         return True
 
     world.requeue()  # the leader does so at once after a retry

@@ -51,7 +51,7 @@ class WorldListener(Protocol):
 
     def feed(self, event: m.Event) -> None: ...
 
-    def hear_all(self) -> None:
+    def answer_all(self) -> None:
         """Answers all proposals that this node has made to the ledger."""
 
 

@@ -10,20 +10,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from oncekeeper.chaos.testing.coordinator_driver import CoordinatorDriver, Marks
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.embedded.log import EmbeddedLog
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.operations.reschedule import Rescheduler, Result
 from oncekeeper.raft.ledger.commands import (
     Advance,
@@ -77,6 +77,7 @@ class World:
     computes_us: Callable[[World, str], int] | None = None
     """How long tasks of a handler compute now, if that is measured."""
     started: list[tuple[TaskId, int]] = field(default_factory=list)  # each start, by the wall clock
+    attempts: list[Attempt] = field(default_factory=list)
     index: int = 0
 
     def __post_init__(self) -> None:
@@ -105,6 +106,10 @@ class World:
         """Tells all nodes that there are new tasks in the log."""
         for node in list(self.nodes.values()):
             node.feed(m.MoreToRead(None))
+
+    def tell_grown(self, partitions: set[int]) -> None:
+        for node in list(self.nodes.values()):
+            node.feed(m.MoreToRead(frozenset(partitions)))
 
     def work_for_a_moment(self) -> None:
         """Lets each node do all that it can do now. Then 100 ms pass."""
@@ -187,36 +192,23 @@ class World:
         return passed + sum(self.log.delays.counts().values())
 
 
-class FakeNode:
+class FakeNode(CoordinatorDriver[World]):
     """One coordinator with workers that do one step at a time."""
 
     def __init__(self, world: World, name: str, incarnation: int) -> None:
-        self.world = world
-        self.name = name
-        self.incarnation = incarnation
-        self.handlers = world.handlers
-        self.alive = True
-        self.session = 0
-        self.coordinator = Coordinator(
-            world.ledger,
-            CoordinatorSettings(
-                node=name,
-                testimony_wait_ms=500,
-                work_tasks_max=8,
-                delays=True,
-                ready_max=world.ready_max,
-                bodies_bytes_max=world.bodies_bytes_max,
-                served=world.served.get(name, frozenset()),
-            ),
+        settings = CoordinatorSettings(
+            node=name,
+            testimony_wait_ms=500,
+            work_tasks_max=8,
+            delays=True,
+            ready_max=world.ready_max,
+            bodies_bytes_max=world.bodies_bytes_max,
+            served=world.served.get(name, frozenset()),
         )
-        self.asked: deque[m.Propose] = deque()
-        self.works: deque[tuple[Work, int]] = deque()
-        self.marks: dict[tuple[int, TaskId], Fact] = {}
+        super().__init__(world, settings, incarnation)
+        self.handlers = world.handlers
         self.queues: dict[int, str] = {}
         """The queue of each partition, for a log that gives every queue partitions of its own."""
-        self._events: deque[m.Event] = deque()
-        self._feeding = False
-        self.attempts: list[object] = []
 
     def join(self) -> None:
         (answer,) = self.world.propose((Join(self.name, self.incarnation, TIMEOUT_MS, speaks=NEWEST),))
@@ -226,7 +218,7 @@ class FakeNode:
         self.feed(m.SessionBegan(self.session))
         self.assign()
 
-    def testify(self, marks: dict[tuple[int, TaskId], Fact]) -> None:
+    def testify(self, marks: Marks) -> None:
         """As a restarted node does: marks of the former incarnation, and "never started" for claims without one."""
         for run in self.world.ledger.suspects_of(self.name):
             for task_id in run.ids:
@@ -243,60 +235,6 @@ class FakeNode:
         positions = {number: committed.get(number, 0) for number, name in owners.items() if name == self.name}
         served = {number: self.world.served.get(name, frozenset()) for number, name in owners.items()}
         self.feed(m.Assigned(positions, self.queues, served if self.name in self.world.served else {}))
-
-    def feed(self, event: m.Event) -> None:
-        self._events.append(event)
-        if self._feeding or not self.alive:
-            return
-        self._feeding = True
-        while self._events:
-            for effect in self.coordinator.on(self._events.popleft(), self.world.now_ms, self.world.wall_ms):
-                self.perform(effect)
-        self._feeding = False
-
-    def perform(self, effect: m.Effect) -> None:
-        match effect:
-            case m.Propose():
-                self.asked.append(effect)
-            case m.Dispatch(work):
-                self.works.append((work, 0))
-            case m.Read(partition, epoch, offset, tasks_max):
-                items = self.world.log.read(partition, offset, tasks_max, 1 << 20)
-                end = offset
-                for item in items:
-                    end = item.end
-                self._events.append(m.WasRead(partition, epoch, tuple(items), end, not items))
-            case m.Park(ticket, tasks):
-                self.world.log.park(tasks)
-                self._events.append(m.WasParked(ticket))
-            case m.Confirm(ticket):
-                self._events.append(m.Confirmed(ticket))
-            case m.Forward(ticket, tasks):
-                self.world.log.append_to(tasks)
-                self._events.append(m.Forwarded(ticket))
-                for node in list(self.world.nodes.values()):
-                    node.feed(m.MoreToRead(frozenset(partition for partition, _ in tasks)))
-            case m.AskOthers(handlers):
-                self._events.append(m.OthersAsked(dict.fromkeys(handlers, False)))
-            case m.Remember(attempts):
-                self.attempts.extend(attempts)
-            case m.Defer() | m.MoveDelayed() | m.EnqueueDue() | m.LoadDue() | m.FetchDue() | m.LookUp():
-                self._events.append(answer_of_store(self.world.log.delays, effect))
-            case m.Release():
-                pass
-
-    def answer_one(self) -> None:
-        """The ledger answers the oldest proposal."""
-        effect = self.asked.popleft()
-        self.feed(m.Answers(effect.ticket, self.world.propose(effect.commands)))
-
-    def answer_all(self) -> None:
-        while self.asked:
-            self.answer_one()
-
-    def commit(self) -> None:
-        self.world.log.commit(self.coordinator.commit_positions())
-        self.world.log.delays.drop(self.coordinator.delayed_drops())
 
     def work_one(self, die_before_report: bool = False) -> None:
         """A worker runs one task of the oldest Work: mark, effect, mark, report."""
