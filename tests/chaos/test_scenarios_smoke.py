@@ -36,7 +36,7 @@ def toxiproxy() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1500)  # each takes a minute; on a machine with ten times as much to do, five
 @pytest.mark.parametrize("scenario", RUNS, ids=lambda each: each.name)
-def test_every_invariant_holds_though(scenario: Scenario, tmp_path: Path) -> None:
+def test_every_invariant_holds_in_spite_of_the_faults(scenario: Scenario, tmp_path: Path) -> None:
     report = tmp_path / "report"
     run = play(scenario, ScenarioPlan(seed=1), logs=report)
     write_report(run, report)

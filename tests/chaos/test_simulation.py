@@ -168,7 +168,7 @@ def test_a_step_that_never_ends_is_ended_and_told():
 
 def test_every_planted_bug_still_fits_the_code():
     for plant in BY_NAME.values():
-        with plant.put_in():
+        with plant.put_in():  # raises NoSuchText if the code that it edits has changed
             pass
 
 

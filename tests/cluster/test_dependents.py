@@ -12,7 +12,7 @@ from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url
 
 
-def test_on_the_embedded_log(tmp_path: Path) -> None:
+def test_dependents_and_submits_of_handlers_survive_kills_on_the_embedded_log(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()
@@ -21,7 +21,7 @@ def test_on_the_embedded_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_on_postgresql(tmp_path: Path) -> None:
+def test_dependents_and_submits_of_handlers_survive_kills_on_postgresql(tmp_path: Path) -> None:
     with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()

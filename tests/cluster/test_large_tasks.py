@@ -18,7 +18,7 @@ from tests.support.real_postgres import PostgresCluster, log_url
 pytestmark = pytest.mark.nightly
 
 
-def test_on_the_embedded_log_with_encryption(tmp_path: Path) -> None:
+def test_large_encrypted_tasks_take_every_way_through_a_node_on_the_embedded_log(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     keys.write_text(os.urandom(32).hex())
     keys.chmod(0o600)
@@ -26,7 +26,7 @@ def test_on_the_embedded_log_with_encryption(tmp_path: Path) -> None:
         send_in_all_ways(cluster)
 
 
-def test_on_postgresql(tmp_path: Path) -> None:
+def test_large_tasks_take_every_way_through_a_node_on_postgresql(tmp_path: Path) -> None:
     with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1, app=APP) as cluster:
         send_in_all_ways(cluster)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -84,7 +83,9 @@ def test_pods_are_ready_with_a_majority_and_finish_their_tasks_before_they_stop(
         # The pods without tasks could end now. But then the last one would lose its session, and kill its task.
         api = connect_directory(pods.files)
         eventually("only one pod has a session", lambda: len(api.get("/v1/nodes")["sessions"]) == 1)
-        time.sleep(2)  # in which both others would end
+        # The leader writes an entry twice a second, but only while a majority of the pods is there.
+        index = api.get("/v1/node")["applied_index"]
+        eventually("the ledger goes on", lambda: api.get("/v1/node")["applied_index"] >= index + 4)
         eventually("it still has a majority", lambda: api.get("/v1/status")["fresh"])
         (pods.folder / "answered").touch()
         assert [pods.exit_code(name) for name in pods.names] == [0, 0, 0]

@@ -85,9 +85,14 @@ async def test_what_was_told_is_not_taken_back_while_the_nodes_cannot_know_it(
     assert told == [("new", AWAY), ("new", "Less than half of the nodes work together")]
 
 
-def test_a_full_disk_does_not_end_the_webhook(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_logged_and_does_not_end_the_webhook(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(store, "_SCHEMA", store._SCHEMA + "PRAGMA query_only = 1;")
-    Store(None).put_told("cause c1", "12 tasks gave up")
+    kept = Store(None)
+    kept.put_told("cause c1", "12 tasks gave up")
+    assert kept.told() == {}
+    assert "could not store what was told" in caplog.text
 
 
 async def test_a_receiver_that_was_away_is_told_later_and_nothing_is_told_twice(

@@ -44,4 +44,6 @@ def test_a_new_file_that_another_process_writes_to_is_waited_for(
     with closing(sqlite3.connect(file, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         monkeypatch.setattr(time, "sleep", lambda _: other.rollback())
-        open_log(file, create=True).close()
+        with closing(open_log(file, create=True)) as log:
+            assert not other.in_transaction, "it did not wait"
+            assert set(log.ends().values()) == {0}

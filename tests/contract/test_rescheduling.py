@@ -23,7 +23,7 @@ def waits(log: Any) -> Delayed:
     return Delayed(OLD_MS, place.partition, place.base, 1, ENQUEUE)
 
 
-def test_it_waits_for_a_time_for_which_it_waits(log: Any) -> None:
+def test_a_moved_task_waits_for_its_new_time_and_for_no_other(log: Any) -> None:
     row = waits(log)
     log.delays.move([LogPosition(row.partition, row.offset)], NEW_MS)
     assert waits_for(log, ID, NEW_MS, NEW_MS - 50)

@@ -113,7 +113,7 @@ async def test_a_handler_cannot_end_its_worker_by_an_exception(it: Bench, how: s
     assert not [event for event in it.events if isinstance(event, WorkerEnded)]
 
 
-async def test_already_executed_is_done(it: Bench) -> None:
+async def test_a_handler_that_raises_already_executed_counts_as_done(it: Bench) -> None:
     assert await it.run("bad.leave", body(how="done")) == [Part(0, 1, DONE)]
 
 

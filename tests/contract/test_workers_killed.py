@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -82,9 +83,9 @@ def test_however_often_workers_are_killed_each_task_is_told_once_and_truly(
         bodies = [{"path": str(effects), "n": 100 * number + n, "pause_s": 0.001} for n in range(100)]
         node.submit(number, "bad.effect", bodies, 1 + 100 * number, fence=1 + number)
     for kill in range(1, 9):
-        # When some more have come to pass, at no particular moment of any of them.
+        # Kill a worker when more tasks have taken effect, at no particular moment of a task.
         eventually("more effects", lambda: len(lines(effects)) >= 150 * kill, pause_s=0.005)  # noqa: B023 - called before it changes
-        time.sleep(dice.random() * 0.01)
+        time.sleep(dice.random() * 0.01)  # this waits for nothing: it only varies the moment
         node.hear(lambda: len(set(node.workers())) >= 2 + kill, "the replacement is there")  # noqa: B023
         victim = dice.choice([pid for pid in node.workers()[1:] if is_running(pid)])
         os.kill(victim, signal.SIGKILL)
@@ -239,6 +240,13 @@ def test_a_node_and_workers_that_are_paused_together_start_nothing_after_the_lea
     assert "NOT_STARTED" in node.ends(1).values()
 
 
+def timer_ns(pid: int) -> int:
+    """Returns how long the timerfd of this process has yet to run."""
+    texts = "".join(path.read_text() for path in Path(f"/proc/{pid}/fdinfo").iterdir())
+    found = re.search(r"it_value: \((\d+), (\d+)\)", texts)
+    return int(found[1]) * 10**9 + int(found[2]) if found else 0
+
+
 def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     tmp_path: Path, start: Start
 ) -> None:
@@ -247,7 +255,8 @@ def test_a_lease_that_is_renewed_lets_a_task_that_holds_the_interpreter_live(
     node.submit(1, "bad.hold_interpreter_long", [{"path": str(effects)}], 1, fence=8)
     eventually("it runs", lambda: lines(effects), pause_s=0.005)
     first_is_over = time.monotonic() + 2.1
-    time.sleep(2 * NO_LEASE_LOOK_NS / 1e9)  # so the reaper has set its timer for the first lease
+    reaper = psutil.Process(int(lines(effects)[0])).ppid()
+    eventually("the reaper's timer is set for the first lease", lambda: timer_ns(reaper) > NO_LEASE_LOOK_NS)
     node.tell(lease_ms=600_000)
     eventually("the first lease is over", lambda: time.monotonic() > first_is_over, pause_s=0.005)
     assert is_running(int(lines(effects)[0]))

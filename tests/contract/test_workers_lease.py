@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from pathlib import Path
+
+import psutil
 
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
 from oncekeeper.worker.messages import APART, Ended, Mode, Work
-from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines
 
 
@@ -29,7 +29,11 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
     try:
         (worker,) = workers(it, "io")
         it.pools.set_lease(now_ns() + 1)  # it ends while the node says nothing
-        await asyncio.sleep(3 * NO_LEASE_LOOK_NS / 1e9)
+        reaper = psutil.Process(worker).parent()
+        sleeps = reaper.num_ctx_switches().voluntary  # it sleeps after each look at the lease
+        await eventually_async(
+            "the reaper has looked", lambda: reaper.num_ctx_switches().voluntary > sleeps + 1
+        )
         it.pools.kill_all()
 
         effects = tmp_path / "effects"

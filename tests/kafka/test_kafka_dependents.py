@@ -13,7 +13,7 @@ from tests.support.real_kafka import KafkaCluster
 
 
 @pytest.mark.nightly
-def test_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
+def test_dependents_and_submits_of_handlers_survive_kills_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()

@@ -379,7 +379,7 @@ async def test_a_failure_while_partitions_are_taken_over_begins_a_new_membership
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-async def test_both_group_protocols_do(kafka: Kafka, prefix: str, protocol: str) -> None:
+async def test_members_share_partitions_with_both_protocols(kafka: Kafka, prefix: str, protocol: str) -> None:
     if protocol == "consumer" and tested_version().startswith("3."):
         pytest.skip("it came with Kafka 4.0")
     topic = f"{prefix}.q.default"

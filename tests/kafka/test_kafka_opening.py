@@ -163,7 +163,7 @@ def test_a_task_topic_with_kafkas_own_retention_will_do(kafka: Kafka, prefix: st
     log.close()
 
 
-def test_a_queue_that_allows_larger_messages_than_any_task_will_do(kafka: Kafka, prefix: str) -> None:
+def test_a_queue_that_allows_larger_messages_than_any_task_is_not_refused(kafka: Kafka, prefix: str) -> None:
     open_kafka(url(kafka, prefix), create=True, partitions=1).close()
     delete_topics(kafka.bootstrap(), f"{prefix}.q.default")
     create_topic(kafka.bootstrap(), f"{prefix}.q.default", max_message_bytes=str(8 << 20))

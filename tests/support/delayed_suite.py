@@ -87,7 +87,7 @@ def ids_of(log: Log, rows: list[Delayed]) -> list[int]:
     return found
 
 
-def test_it_is_a_store_of_delayed_tasks(log: Log) -> None:
+def test_a_new_store_of_delayed_tasks_is_empty(log: Log) -> None:
     assert isinstance(log.delays, DelayStore)
     assert (everything(log), log.delays.counts(), log.delays.find(1)) == ([], {}, [])
 

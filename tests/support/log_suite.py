@@ -110,7 +110,7 @@ def everything(log: TaskLog) -> dict[int, list[Fetched]]:
     return found
 
 
-def test_it_is_a_task_log(log: TaskLog) -> None:
+def test_a_new_log_has_its_partitions_and_no_task(log: TaskLog) -> None:
     assert isinstance(log, TaskLog)
     assert (log.partitions, log.ends(), log.committed()) == (
         4,

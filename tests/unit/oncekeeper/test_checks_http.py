@@ -104,7 +104,7 @@ def test_many_absent_orders_of_a_machine_that_died_are_all_told(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("status", [204, 302, 401, 410, 500, 503])
-def test_other_answers_tell_nothing(partner: Partner, status: int) -> None:
+def test_the_check_cannot_tell_from_any_other_status(partner: Partner, status: int) -> None:
     partner.orders.append("3")
     partner.status = status
     check = checks.http(partner.url + "/orders/{article}", absent_after=0.001)

@@ -83,8 +83,7 @@ def test_the_others_go_on_whatever_one_member_says(seed: int) -> None:
                 net.restart(name)
     net.isolate(FAULTY)
     net.alter = lambda source, target, message: [message]
-    net.run(
-        5
-    )  # until a leader stands: unlike a replica, this host does not propose again what a former one lost
+    # Wait until a leader stands. Unlike a replica, this host does not propose again what a former leader lost.
+    net.run(5)
     sequence = net["n1"].propose(b"last")
     net.run(20, lambda: sequence in net["n1"].results)

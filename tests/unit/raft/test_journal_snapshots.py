@@ -36,7 +36,7 @@ def stored(snapshot: Snapshot = OLD, cluster_id: str = "") -> tuple[SimulatedFil
     return files, store
 
 
-def test_no_snapshot_is_none() -> None:
+def test_a_new_store_has_no_snapshot() -> None:
     store = SnapshotStore("/raft", files=SimulatedFiles())
     assert (store.load(), store.header(), store.reader()) == (None, None, None)
 
@@ -151,7 +151,7 @@ def journal_from(first: int, last: int) -> RaftJournal:
     return journal
 
 
-def test_a_journal_that_meets_its_snapshot_is_whole() -> None:
+def test_a_journal_that_meets_its_snapshot_is_not_refused() -> None:
     check_alignment(journal_from(1, 5), None)
     check_alignment(journal_from(1, 5), header(3))
     check_alignment(journal_from(1, 5), header(9))
@@ -171,4 +171,6 @@ def test_a_node_that_rejoins_may_begin_with_a_snapshot_alone() -> None:
     files = SimulatedFiles()
     RaftJournal.open("/raft", files=files).close()
     quarantine("/raft", files)
-    check_alignment(RaftJournal.open("/raft", files=files), header(3))
+    journal = RaftJournal.open("/raft", files=files)
+    assert (journal.rejoining, len(journal)) == (True, 0)
+    check_alignment(journal, header(3))  # raises SnapshotGap for an empty journal that does not rejoin

@@ -207,7 +207,7 @@ def test_a_missing_or_damaged_manifest_is_no_evidence(tmp_path: Path) -> None:
     assert not read_testimony(tmp_path, 7).complete
 
 
-def test_dropped_records_are_confessed(tmp_path: Path) -> None:
+def test_a_journal_that_dropped_records_is_no_complete_evidence(tmp_path: Path) -> None:
     (one,) = make(tmp_path, "a")
     one.set_lossy()
     assert not read_testimony(tmp_path, 7).complete

@@ -118,7 +118,7 @@ def test_a_certificate_that_does_not_name_one_node_of_this_cluster_is_nobodys(
     assert refused.value.reason == reason
 
 
-def test_no_certificate_is_nobodys():
+def test_a_peer_without_a_certificate_is_refused():
     for none in (None, {}):
         with pytest.raises(TlsRefused, match="no_certificate"):
             certified_node(none, CLUSTER)

@@ -156,14 +156,19 @@ def test_a_wrong_setting_is_refused_with_its_field_and_the_rule(changes, message
     assert refused.value.field is None or refused.value.field in message
 
 
+MOST = {"cpu_workers": 512, "io_workers": 64, "io_threads": 512}
+
+
 @pytest.mark.parametrize(
     "name", ["cpu_workers", "io_workers", "io_threads", "async_tasks_max", "memory_bytes_max"]
 )
-def test_what_the_configuration_allows_for_workers_the_pools_take(name):
+def test_the_pools_accept_the_lowest_and_the_highest_value_of_each_setting(name):
     setting = SETTINGS[name]
     for value in (setting.low, setting.high):
         if value is not None:
-            pool_settings(parsed(**{name: value}))
+            config = parsed(**{name: value})  # it turns -1 into a number that fits the machine
+            wanted = max(getattr(config, name), 1 if name == "io_workers" else 0)
+            assert getattr(pool_settings(config), name) == min(wanted, MOST.get(name, wanted))
 
 
 def test_an_unknown_key_is_refused_with_the_nearest_known_name(node_toml):

@@ -164,7 +164,8 @@ def test_a_node_without_a_session_forgets_the_dependents_of_partitions_that_it_l
     node.feed(m.SessionLost())
     node.feed(m.TasksEnded(paid))
     node.feed(m.Assigned({}))
-    node.feed(m.SessionBegan(node.session))  # it raised KeyError when it fetched them
+    node.feed(m.SessionBegan(node.session))
+    assert (list(node.coordinator.in_hand()), node.coordinator.partition_views()) == ([], [])
 
 
 def test_a_dependent_is_not_cancelled_if_the_failed_task_was_retried_while_the_node_had_no_session() -> None:

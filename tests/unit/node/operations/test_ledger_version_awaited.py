@@ -40,8 +40,10 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger_version, "RAISED_S_MAX", 0.1)
 
 
-def test_it_waits_until_the_version_is_raised() -> None:
-    wait(Node(2, 2))
+def test_a_request_waits_until_the_version_is_raised() -> None:
+    node = Node(2, 2)
+    wait(node)
+    assert node.version == 2
 
 
 def test_an_older_release_is_named_at_once() -> None:

@@ -88,7 +88,7 @@ def schema_takes(message: object) -> bool:
     return not list(jsonschema.Draft202012Validator(SCHEMA).iter_errors(message))
 
 
-def test_the_schema_is_a_schema() -> None:
+def test_the_schema_of_messages_is_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
 
 
