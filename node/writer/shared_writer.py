@@ -96,10 +96,7 @@ class SharedWriter:
                 continue
             try:
                 submits = protocol.decode_request(program.recv(protocol.PACKET_BYTES_MAX))
-            except (
-                OSError,
-                msgspec.DecodeError,
-            ):  # it has gone, or is of a release that we do not understand
+            except (OSError, msgspec.DecodeError):  # it has gone, or is of a newer release
                 self._drop(program)
                 continue
             self._awaited.discard(program)
@@ -131,6 +128,7 @@ class SharedWriter:
         program.close()
 
     def _drop(self, program: socket.socket) -> None:
-        self._poll.unregister(program)
-        del self._programs[program.fileno()]
-        program.close()
+        # It may have been dropped already, while its request waited for others.
+        if self._programs.pop(program.fileno(), None) is not None:
+            self._poll.unregister(program)
+            program.close()
