@@ -34,12 +34,12 @@ LoadOption = Annotated[
         "--load", help='Tasks for --app: JSON lines of {"handler": …, "body": {…}}, submitted in turn.'
     ),
 ]
-SeedOption = Annotated[int, typer.Option("--seed", help="Draws the nodes that are struck.")]
+SeedOption = Annotated[int, typer.Option("--seed", help="Decides which nodes get the faults.")]
 
 
 @chaos_app.command("list")
 def list_scenarios(json: JsonOption = False) -> int:
-    """Every scenario: what it strikes, and what must hold beside the invariants."""
+    """List the scenarios: what each breaks, and what must hold besides the invariants."""
     from oncekeeper.chaos.scenarios.catalog import CATALOG
 
     scenarios = list(CATALOG.values())
@@ -79,7 +79,7 @@ def run(
     ] = None,
     json: JsonOption = False,
 ) -> int:
-    """Play a scenario, or a set of them; 1 if an invariant or an expectation does not hold."""
+    """Run a scenario, or a set of them. The exit code is 1 if an invariant or an expectation fails."""
     from oncekeeper.chaos.scenarios.catalog import CATALOG, MERGED, SETS, chosen
     from oncekeeper.chaos.strike_and_heal import signals_interrupt
 

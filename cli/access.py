@@ -33,11 +33,11 @@ def add(
     role: Annotated[
         str, Option(help="What it may do: view, operate, admin, submit, pull, deploy, or metrics.")
     ] = "operate",
-    days: Annotated[int, Option(min=0, help="After so many days the key ends; 0: never.")] = 0,
+    days: Annotated[int, Option(min=0, help="The key expires after this many days; 0: never.")] = 0,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Let a person or program use the cluster, and print its key. With a known name: change its role and key.
+    """Let a person or program use the cluster, and print its key. A known name gets a new role and key.
 
     People sign in to the web console with it. Programs take it as ONCEKEEPER_TOKEN.
     """
@@ -50,7 +50,7 @@ def add(
 
 @access_app.command("list")
 def list_access(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """The people and programs that have a key of their own."""
+    """List the people and programs that have an access key."""
     answer = connect(cluster).get("/v1/access")
     if json:
         print_json(answer)

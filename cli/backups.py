@@ -47,7 +47,7 @@ def restore(
     json: JsonOption = False,
     host: HostOption = "",
 ) -> None:
-    """Make a new data directory of a backup. The next `cluster up` starts a new life of the cluster."""
+    """Create a data directory from a backup. Then start it with `cluster up`."""
     directory = directory_of(dir)
     ran_until_ms = parse_time(iso_text(ran_until), "ran_until") if ran_until else 0
     made = backups.restore(backup, directory, ran_until_ms, host)

@@ -34,10 +34,10 @@ HostsOption = Annotated[
     str,
     Option(
         "--hosts",
-        help="By which addresses or DNS names clients reach the nodes: HOST,… for all, NODE=HOST,… for one.",
+        help="The nodes' addresses or DNS names, for clients: HOST,… for all, NODE=HOST,… for one.",
     ),
 ]
-DaysOption = Annotated[int, Option("--days", help="Days until the node's certificate ends.")]
+DaysOption = Annotated[int, Option("--days", help="Days until the node's certificate expires.")]
 WARN_DAYS = 30
 RESTART_S = 120.0
 
@@ -48,10 +48,12 @@ def init(
     nodes: Annotated[str, Option(help="n1,n2,…; those of the directory by default.")] = "",
     hosts: HostsOption = "",
     days: DaysOption = 825,
-    cluster_id: Annotated[str, Option(help="For a directory without cluster.json; drawn by default.")] = "",
+    cluster_id: Annotated[
+        str, Option(help="For a directory without cluster.json; by default a random one.")
+    ] = "",
     json: JsonOption = False,
 ) -> None:
-    """Make an authority, and a key and certificate for each node. A cluster that is here goes over to TLS."""
+    """Make an authority, and a key and certificate for each node. An existing cluster changes to TLS."""
     directory, cluster, files = _open(dir)
     named = _names(nodes) or (list(cluster.peers) if cluster else [])
     if not named:
@@ -93,10 +95,12 @@ def add(
     dir: DirOption = None,
     hosts: HostsOption = "",
     days: DaysOption = 825,
-    replace: Annotated[bool, Option("--replace", help="A new key and certificate for the old.")] = False,
+    replace: Annotated[
+        bool, Option("--replace", help="Replace the node's existing key and certificate.")
+    ] = False,
     json: JsonOption = False,
 ) -> None:
-    """A key and a certificate for one node; it takes them at its next start."""
+    """Make a key and a certificate for one node. It uses them from its next start on."""
     _, cluster, files = _open(dir)
     cluster_id = cluster.cluster_id if cluster else cluster_of(files)
     if cluster_id is None:
@@ -126,10 +130,12 @@ def renew(
     hosts: HostsOption = "",
     days: DaysOption = DAYS_UNWATCHED,
     restart: RestartOption = True,
-    force: Annotated[bool, Option("--force", help="Go on although a node may lack the last step.")] = False,
+    force: Annotated[
+        bool, Option("--force", help="Continue even if a node may have missed the previous step.")
+    ] = False,
     json: JsonOption = False,
 ) -> None:
-    """New keys and certificates for all nodes. Run it on the machine that has ca.key."""
+    """Make new keys and certificates for all nodes. Run it on the machine that has ca.key."""
     cluster = open_cluster(directory_of(dir))
     if not (cluster.tls or cluster.http_tls):
         raise CliError(f"{cluster.dir} has no certificates. To make them: oncekeeper certs init")
@@ -194,7 +200,7 @@ def _take_effect(cluster: ClusterDirectory, restart: bool) -> list[str]:
 
 @certs_app.command("show")
 def show(dir: DirOption = None, json: JsonOption = False) -> None:
-    """Every certificate: for whom, by which names, until when."""
+    """List the certificates, with their nodes, host names and expiry dates."""
     _, _, files = _open(dir)
     found = describe(files)
     if json:

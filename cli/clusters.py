@@ -84,15 +84,15 @@ def up(
     keys: KeysOption = None,
     dir: DirOption = None,
     detach: Annotated[bool, Option("--detach", help="Return when the cluster takes work.")] = False,
-    restart: Annotated[bool, Option(help="Start again a node that dies.")] = True,
+    restart: Annotated[bool, Option(help="Restart nodes that die.")] = True,
     tls: Annotated[bool, Option(help="For a new directory: TLS between nodes and for the API.")] = True,
     console: Annotated[
-        bool | None, Option(help="The web console; by default if you are at a terminal.")
+        bool | None, Option(help="Start the web console; by default only at a terminal.")
     ] = None,
     timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 300.0,
     json: JsonOption = False,
 ) -> int:
-    """Start nodes on this machine; an existing directory is resumed."""
+    """Start this machine's nodes, and create the cluster if there is none."""
     if console is None:
         console = sys.stdout.isatty() and not json
     directory = directory_of(dir)
@@ -130,12 +130,12 @@ def down(
         float | None,
         Option(
             parser=seconds,
-            help="Time until nodes that do not drain are killed. By default drain_ms_max and 30.",
+            help="Kill nodes that still run after this time; by default drain_ms_max + 30 s.",
         ),
     ] = None,
     json: JsonOption = False,
 ) -> int:
-    """Let every node drain and stop. Tasks that wait stay in the log."""
+    """Let running tasks finish, and stop the nodes. Waiting tasks stay in the log."""
     cluster = open_cluster(directory_of(dir))
     if timeout is None:
         # Wait longer than the supervisor does, so that the supervisor kills the nodes, and logs it.
@@ -206,7 +206,10 @@ def ignore(text: str) -> None: ...
 @cluster_app.command("recover")
 def recover(
     backup: Annotated[
-        Path | None, Option("--from", metavar="BACKUP", help="By default the ledger of this machine's node.")
+        Path | None,
+        Option(
+            "--from", metavar="BACKUP", help="Recover from this backup, and not from this machine's node."
+        ),
     ] = None,
     host: HostOption = "",
     ran_until: RanUntilOption = "",
@@ -228,7 +231,7 @@ def restored(
     dir: DirOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Say that this directory was put back from a copy, where nodes cannot notice it, or that it is a moved one."""
+    """Tell the nodes that their directory was restored from a snapshot, or was only moved."""
     from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
     from oncekeeper.node.pools.evidence import forget, incarnations
 
@@ -299,14 +302,12 @@ def refuse_elsewhere(cluster: ClusterDirectory, node: str) -> None:
 @config_app.command("show")
 def show(
     config: Annotated[Path | None, Option(help="A node's TOML file.")] = None,
-    node: Annotated[
-        str, Option(help="Or a node of the data directory; by default this machine's first.")
-    ] = "",
+    node: Annotated[str, Option(help="A node of the data directory; by default this machine's first.")] = "",
     dir: DirOption = None,
     set: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Overrides the file.")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Every setting of a node, its value, and where that came from. Checks it, too."""
+    """Check a node's settings, and show each value and where it came from."""
     if config is None:
         cluster = open_cluster(directory_of(dir))
         node = node or next(iter(cluster.here or cluster.peers))

@@ -30,11 +30,11 @@ START_S_MAX = 15.0
 
 def console(
     person: Annotated[
-        str | None, Option("--for", help="Whom the link signs in; by default your user name.")
+        str | None, Option("--for", help="The person whom the link signs in; by default your user name.")
     ] = None,
     view: Annotated[bool, Option("--view", help="The link is for looking only.")] = False,
     listen: Annotated[
-        str | None, Option(help="HOST:PORT; by default 127.0.0.1 and 8300, or the next free.")
+        str | None, Option(help="HOST:PORT; by default 127.0.0.1:8300, or the next free port.")
     ] = None,
     url: Annotated[str, Option(help="The address that browsers use, if a proxy stands in front.")] = "",
     link: Annotated[

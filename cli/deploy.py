@@ -41,7 +41,7 @@ def deploy(
     wheels: Annotated[
         list[Path] | None, Argument(help="The application's wheel, and wheels that it needs.")
     ] = None,
-    back: Annotated[bool, Option("--back", help="Go back to the code from before the last one.")] = False,
+    back: Annotated[bool, Option("--back", help="Go back to the previous deployment.")] = False,
     installed: Annotated[
         bool, Option("--installed", help="Run the application as it is installed on the machines now.")
     ] = False,
@@ -252,7 +252,7 @@ def deployer(
     ),
     json: JsonOption = False,
 ) -> None:
-    """Make a key that signs code for `oncekeeper deploy`, and print the half that the nodes need."""
+    """Make a key that signs code for `oncekeeper deploy`, and print its public key."""
     if not file.exists():
         pem = Ed25519PrivateKey.generate().private_bytes(
             forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()

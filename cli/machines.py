@@ -43,9 +43,9 @@ node_app = Typer()
 
 VOTE_S_MAX: Final = 60.0
 
-PortOption = Annotated[int, Option("--port", min=1, max=65535, help="Where this machine listens for them.")]
+PortOption = Annotated[int, Option("--port", min=1, max=65535, help="The port at which other machines join.")]
 WaitOption = Annotated[
-    float, Option("--wait", parser=seconds, help="Time until the tokens end, and this command too.")
+    float, Option("--wait", parser=seconds, help="How long to wait for them. Then their tokens expire.")
 ]
 HostArgument = Annotated[
     str | None,
@@ -101,7 +101,7 @@ def invite(
     wait: WaitOption = 3600.0,
     json: JsonOption = False,
 ) -> None:
-    """Give machines new tokens: to join late, or in place of one that lost its disk."""
+    """Make new tokens, for machines that join late or replace one that lost its disk."""
     from oncekeeper.node.cluster.joining import never_joined
 
     cluster = open_cluster(directory_of(dir))
@@ -268,7 +268,7 @@ def vote(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Give an observer a vote, or take a node's vote. It works on meanwhile."""
+    """Give an observer a vote, or take a node's vote. The node keeps working."""
     from oncekeeper.cli.members import CHANGE_S_MAX, wait_for
 
     api = connect(cluster)
@@ -289,7 +289,7 @@ def remove(
     ] = 120.0,
     json: JsonOption = False,
 ) -> None:
-    """Remove a node for good. If it runs, it ends its tasks first."""
+    """Remove a node for good. It first finishes its running tasks."""
     from oncekeeper.cli.members import CHANGE_S_MAX, wait_for
 
     api = connect(cluster)
@@ -355,7 +355,7 @@ def join(
     start: StartOption = True,
     json: JsonOption = False,
 ) -> None:
-    """Make this machine a node of a cluster. Certificates, secret and settings arrive by themselves."""
+    """Make this machine a node of a cluster. It receives its certificate, the secret and the settings."""
     from oncekeeper.node.cluster import joining
 
     directory = directory_of(dir)

@@ -58,7 +58,7 @@ LogOption = Annotated[
 ]
 PartitionsOption = Annotated[
     int | None,
-    Option("--partitions", help="Of a new task log; on Kafka, of each queue's topic. 12 by default."),
+    Option("--partitions", help="Partitions of a new task log, or of each Kafka topic; by default 12."),
 ]
 KafkaPropertiesOption = Annotated[
     Path | None,
@@ -69,5 +69,6 @@ KeysOption = Annotated[
     Option("--keys", help="Encrypts tasks with these keys: file:PATH, env:VARIABLE or command:COMMAND."),
 ]
 HistoryOption = Annotated[
-    str | None, Option("--history", help="PostgreSQL for the history, too: postgresql://USER@HOST/DATABASE.")
+    str | None,
+    Option("--history", help="Also keep the history in PostgreSQL: postgresql://USER@HOST/DATABASE."),
 ]

@@ -19,7 +19,7 @@ LIMITS = ("rate", "concurrency", "weight", "reserved")
 
 @queue_app.command("list")
 def list_queues(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """The queues that are known."""
+    """List the known queues."""
     answer = connect(cluster).get("/v1/queues")
     if json:
         print_json(answer)
@@ -45,16 +45,16 @@ def set_limits(
     ] = None,
     weight: Annotated[int | None, Option(help="Its share of the workers' time.")] = None,
     reserved: Annotated[
-        int | None, Option(help="Slots of each node that others' long tasks leave free.")
+        int | None, Option(help="Slots of each node that long tasks of other queues leave free.")
     ] = None,
     as_declared: Annotated[
         bool, Option("--as-declared", help="Go back to what the application declares.")
     ] = False,
-    new: Annotated[bool, Option("--new", help="The queue was never named before.")] = False,
+    new: Annotated[bool, Option("--new", help="Accept a queue that the cluster does not know yet.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Change the limits of a queue, for all nodes and lastingly."""
+    """Change the limits of a queue on all nodes. The change survives restarts."""
     wanted: dict[str, Any] = {"rate": rate, "weight": weight, "reserved": reserved}
     wanted["concurrency"] = int(concurrency) if concurrency and concurrency.isdigit() else concurrency
     wanted = {field: value for field, value in wanted.items() if value is not None}
@@ -108,7 +108,7 @@ def _megabytes(memory_bytes: int | None) -> float | None:
 
 @queue_app.command("pause")
 def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Take no more tasks of a queue; what runs goes on."""
+    """Start no more tasks of a queue. Running tasks continue."""
     api = connect(cluster)
     tell(api.act(f"/v1/queues/{quoted(name)}/pause"), json, f"queue {name} is paused")
     _note_if_unused(api, name)
@@ -116,7 +116,7 @@ def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = 
 
 @queue_app.command("resume")
 def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Consume a queue again."""
+    """Start the tasks of a paused queue again."""
     api = connect(cluster)
     tell(api.act(f"/v1/queues/{quoted(name)}/resume"), json, f"queue {name} is consumed")
     _note_if_unused(api, name)
@@ -135,7 +135,7 @@ def _note_if_unused(api: Api, name: str) -> None:
 
 @queue_app.command("skip")
 def skip(
-    partition: Annotated[int, Argument(help="Its number, as `oncekeeper nodes` says it in the alarm.")],
+    partition: Annotated[int, Argument(help="Its number, which `oncekeeper nodes` shows.")],
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:

@@ -31,7 +31,7 @@ def put(
     body: Annotated[str | None, Option(help="A JSON object: the handler's arguments.")] = None,
     queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
-    catch_up: Annotated[CatchUp, Option(help="What becomes of firings that were missed.")] = CatchUp.LATEST,
+    catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -57,7 +57,7 @@ def put(
 
 @schedule_app.command("list")
 def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """All schedules, and when each fires next."""
+    """List the schedules, and when each fires next."""
     answer = connect(cluster).get("/v1/schedules")
     if json:
         print_json(answer)
@@ -73,7 +73,7 @@ def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> N
 
 @schedule_app.command("show")
 def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """One schedule."""
+    """Show one schedule."""
     answer = connect(cluster).get(_path(name))
     if json:
         print_json(answer)
@@ -84,19 +84,19 @@ def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = F
 
 @schedule_app.command("pause")
 def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Fire no more; what has fired still runs."""
+    """Pause a schedule. Tasks that it has submitted still run."""
     tell(connect(cluster).act(f"{_path(name)}/pause"), json, f"schedule {name} is paused")
 
 
 @schedule_app.command("resume")
 def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Fire again, from now on."""
+    """Let a paused schedule fire again, from now on."""
     _tell_next(connect(cluster).act(f"{_path(name)}/resume"), json, "is resumed")
 
 
 @schedule_app.command("delete")
 def delete(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Delete a schedule that was put by hand; what has fired still runs."""
+    """Delete a schedule that was put by hand. Tasks that it has submitted still run."""
     answer = connect(cluster).delete(_path(name))
     tell(answer, json, f"schedule {name} is deleted")
 

@@ -92,7 +92,7 @@ def _since(since: str | int) -> str:
 
 def errors(
     hours: Annotated[int, Option(help="How far to look back.")] = 24,
-    limit: Annotated[int, Option(help="At most so many causes.")] = 50,
+    limit: Annotated[int, Option(help="Show at most this many causes.")] = 50,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -117,7 +117,7 @@ def errors(
 
 
 def status(
-    local: Annotated[bool, Option("--local", help="Of one node alone, without asking the others.")] = False,
+    local: Annotated[bool, Option("--local", help="Ask only one node, and not the others.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -176,7 +176,8 @@ def wait(
         bool, Option("--idle", help="Until nothing is waiting, delayed, running or in an outbox.")
     ] = False,
     timeout: Annotated[
-        float | None, Option(parser=seconds, help="Such as 90 or 5m; without it, for as long as it takes.")
+        float | None,
+        Option(parser=seconds, help="Give up after this time, such as 90 or 5m; by default never."),
     ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,

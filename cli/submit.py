@@ -42,27 +42,28 @@ def submit(
     key: Annotated[str | None, Option(help="Idempotency key: the same key runs once.")] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
     queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
-    delay: Annotated[str | None, Option(help="Not before so long from now: 10s, 30m, 2d.")] = None,
+    delay: Annotated[str | None, Option(help="Run it after this delay: 10s, 30m, 2d.")] = None,
     at: Annotated[
-        str | None, Option(help="Not before this time, with its zone: 2026-12-24T18:00:00+01:00.")
+        str | None, Option(help="Run it at this time, with a zone: 2026-12-24T18:00:00+01:00.")
     ] = None,
     after: Annotated[
         list[str] | None,
-        Option(help="Start when this task is executed, or these: 17, or 100-199. May be repeated."),
+        Option(help="Wait for these tasks: 17, or 100-199. May be repeated."),
     ] = None,
     if_fails: Annotated[
-        IfFails | None, Option(help="What to do if one of them died or was cancelled.")
+        IfFails | None, Option(help="What to do if a task of --after is dead or cancelled.")
     ] = None,
     then: Annotated[
         Then | None, Option(help="When it is due: run at once (the default), or take its turn in the queue.")
     ] = None,
-    count: Annotated[int, Option(help="Submit the same body so many times.")] = 1,
+    count: Annotated[int, Option(help="Submit the same body this many times.")] = 1,
     file: Annotated[
-        Path | None, Option(help="Task messages, one a line or as a JSON array; - is standard input.")
+        Path | None,
+        Option(help="A file of task messages, one per line or a JSON array; - is standard input."),
     ] = None,
     first_id: Annotated[
         int | None,
-        Option("--id", help="Of a submit whose answer was lost: repeats it. Many tasks count up from here."),
+        Option("--id", help="Repeat a submit whose answer was lost: the id of its first task."),
     ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,

@@ -30,12 +30,12 @@ suspect_app = Typer(no_args_is_help=True)
 
 @suspect_app.command("list")
 def list_suspects(
-    limit: Annotated[int, Option(help="At most so many.")] = 100,
-    after: Annotated[str | None, Option(help="The `next` of the page before.")] = None,
+    limit: Annotated[int, Option(help="Show at most this many.")] = 100,
+    after: Annotated[str | None, Option(help="Continue a list: the `next` of its previous page.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """The suspects, with what is known of each."""
+    """List the suspects, with what is known of each."""
     answer = connect(cluster).get("/v1/suspects", limit=limit, after=after)
     if json:
         print_json(answer)
@@ -61,16 +61,16 @@ def rule(
     ] = None,
     executed: Annotated[bool, Option("--executed", help="They took effect: they are done.")] = False,
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
-    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a person now.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="All suspects that wait for a person now.")] = False,
     fence: Annotated[
-        int | None, Option(help="The `fence` that you looked at, for one ID; by default the present one.")
+        int | None, Option(help="For one ID: rule only if the suspect still has this fence.")
     ] = None,
     reason: Annotated[str, Option(help="How you know; it is kept with the task.")] = "",
     by: Annotated[str | None, Option(help="Who says so; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Say of suspects whether they took effect. There is no way back."""
+    """Decide whether suspects took effect. You cannot undo this."""
     if executed == not_executed:
         raise BadUsage("say either --executed or --not-executed")
     if bool(ids) == all_of_them:
@@ -109,12 +109,12 @@ def rule(
 @suspect_app.command("check")
 def check(
     ids: Annotated[list[str] | None, Argument(metavar="[ID]…", help="The suspects.")] = None,
-    all_of_them: Annotated[bool, Option("--all", help="Every suspect that waits for a person now.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="All suspects that wait for a person now.")] = False,
     by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Ask the handlers' checks again, for suspects that wait for a person because their check could not tell."""
+    """Call the checks again, for suspects that wait for a person because their check could not tell."""
     if bool(ids) == all_of_them:
         raise BadUsage("name the suspects, or say --all")
     api = connect(cluster)

@@ -55,7 +55,7 @@ def task_path(text: str) -> str:
 
 @task_app.command("show")
 def show(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """What is known of a task."""
+    """Show what is known of a task."""
     path = task_path(task_id)
     answer = connect(cluster).get(path)
     if json:
@@ -100,7 +100,7 @@ def cancel(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Delete tasks before they start, or stop them."""
+    """Cancel tasks before they start, or stop them."""
     if running:
         return _steer("cancel", _STOPPED, task_ids, cluster, json, STOP_S, running=True)
     return _steer("cancel", "is cancelled: it will not start", task_ids, cluster, json)
@@ -109,7 +109,7 @@ def cancel(
 @task_app.command("reschedule")
 def reschedule(
     task_ids: IdArguments,
-    delay: Annotated[str | None, Option(help="So long from now: 10s, 30m, 2d.")] = None,
+    delay: Annotated[str | None, Option(help="After this delay, counted from now: 10s, 30m, 2d.")] = None,
     at: Annotated[str | None, Option(help="At this time, with its zone: 2026-12-24T18:00:00+01:00.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -125,7 +125,9 @@ def reschedule(
 @task_app.command("retry")
 def retry(
     task_ids: Annotated[list[str] | None, Argument(metavar="ID...")] = None,
-    cause: Annotated[str | None, Option(help="All dead ones of this cause (`oncekeeper errors`).")] = None,
+    cause: Annotated[
+        str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")
+    ] = None,
     dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only say how many.")] = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -205,19 +207,22 @@ def _steer(
 @task_app.command("list")
 def list_tasks(
     state: Annotated[ShownState | None, Option()] = None,
-    queue: Annotated[str | None, Option()] = None,
-    handler: Annotated[str | None, Option()] = None,
+    queue: Annotated[str | None, Option(help="Only tasks of this queue.")] = None,
+    handler: Annotated[str | None, Option(help="Only tasks of this handler.")] = None,
     error: Annotated[str | None, Option(help="A part of the error's text.")] = None,
-    cause: Annotated[str | None, Option(help="That failed because of this (`oncekeeper errors`).")] = None,
+    cause: Annotated[
+        str | None, Option(help="Only tasks that failed with this cause (`oncekeeper errors`).")
+    ] = None,
     since: Annotated[
-        str | None, Option(help="Ended since so long (2d), or since 2026-03-01 or 2026-03-01T18:00Z.")
+        str | None,
+        Option(help="Only tasks that ended after this time: 2d (ago), 2026-03-01, 2026-03-01T18:00Z."),
     ] = None,
-    until: Annotated[str | None, Option(help="And before that.")] = None,
+    until: Annotated[str | None, Option(help="Only tasks that ended before this time.")] = None,
     due_before: Annotated[
-        str | None, Option(help="Delayed ones that are due within so long (1h), or up to a time.")
+        str | None, Option(help="Only delayed tasks that are due within a duration (1h), or before a time.")
     ] = None,
-    limit: Annotated[int, Option(help="At most so many.")] = 100,
-    after: Annotated[str | None, Option(help="The `next` of the page before.")] = None,
+    limit: Annotated[int, Option(help="Show at most this many.")] = 100,
+    after: Annotated[str | None, Option(help="Continue a list: the `next` of its previous page.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:

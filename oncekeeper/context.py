@@ -25,7 +25,7 @@ PROGRESS_CHARS_MAX = 200
 
 
 class TaskProgress(msgspec.Struct, frozen=True):
-    """How far a running task is, by its own account: ``done`` of ``total`` (0: unknown), and a line for people."""
+    """The progress that a running task has reported: ``done`` of ``total`` (0: unknown), and a line for people."""
 
     done: float
     total: float = 0
@@ -127,9 +127,9 @@ class TasksBefore(msgspec.Struct, frozen=True):
         """Returns what the tasks before this one returned, in the order in which ``after`` named them.
 
         ``task``: a decorated function; then only the results of its tasks. It must be declared with
-        ``keep_result=True``. ``default`` stands for a result that does not exist. Without it, raises TaskFailed or
-        TaskCancelled for a task that did not take effect, and ResultLost for one that did, but whose result nobody
-        knows.
+        ``keep_result=True``. ``default`` is returned in place of each missing result. Without it, raises TaskFailed
+        or TaskCancelled for a task that did not take effect, and ResultLost for one that did, but whose result
+        nobody knows.
         """
         running = running_task()
         if running is None or (host := attempt_of(running).host) is None:
@@ -168,7 +168,8 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         return id_text(self.id)
 
     def extend(self, duration: Duration) -> None:
-        """Lets this task run for so long from now (seconds, "5m", a timedelta), if its time to run ends earlier."""
+        """Extends the time to run, so that it ends no earlier than `duration` from now (seconds, "5m", a
+        timedelta)."""
         from oncekeeper.message.times import duration_ms  # not at the top: most programs do not need it
 
         ms = duration_ms(duration)
@@ -176,7 +177,7 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
             host.steward.extend(self, boot_ns() + ms * 1_000_000)
 
     def progress(self, done: float, total: float = 0, note: str = "") -> None:
-        """Tells how far this task is. ``oncekeeper task show`` and ``handle.progress()`` show the latest."""
+        """Reports the progress of this task. ``oncekeeper task show`` and ``handle.progress()`` show the latest."""
         if not (math.isfinite(done) and math.isfinite(total) and done >= 0 and total >= 0):
             raise ValueError(f"done={done} and total={total} must be numbers from 0 on")
         if (host := attempt_of(self).host) is not None and host.steward is not None:

@@ -61,7 +61,7 @@ class NoCluster(OncekeeperError):
 
 
 class ClusterUnreachable(OncekeeperError):
-    """No node of the cluster answers. ``maybe``: a node may have carried out the request all the same."""
+    """No node of the cluster answers. If ``maybe`` is true, a node may still have carried out the request."""
 
     maybe = False
 
@@ -97,9 +97,9 @@ class UnknownSubmit(OncekeeperError):
 
 
 class Refused(OncekeeperError):
-    """A node refused the request. ``status`` is the HTTP status, ``field`` the part of the request that is
-    wrong, ``answer`` all that the node said. ``answer.get("unknown")`` is True if another node got the request
-    before and did not answer: it may have been carried out there, and that may be why this one refuses."""
+    """A node refused the request. ``status`` is the HTTP status, ``field`` the part of the request that is wrong,
+    ``answer`` all that the node said. ``answer.get("unknown")`` is True if the request was first sent to another
+    node, which did not answer. That node may have carried it out, which could be the reason for the refusal."""
 
     def __init__(
         self, text: str, status: int = 0, field: str | None = None, answer: Mapping[str, Any] | None = None
@@ -136,9 +136,10 @@ class TaskCancelled(TaskFailed):
 class TimeIsUp(BaseException):
     """Raised in the middle of a handler on a thread, when its time to run is over, or when somebody stops the task.
 
-    It is no Exception, so that ``except Exception`` does not catch it. If the handler lets it pass, the task is in
-    doubt. If the handler catches it and returns, the task is done. If the handler catches it and raises another
-    error by ``raise ... from``, the task has failed. Any other error that it causes leaves the task in doubt.
+    It is no Exception, so that ``except Exception`` does not catch it. If the handler does not catch it, the task
+    is in doubt. If the handler catches it and returns, the task is done. If the handler catches it and raises
+    another error by ``raise ... from``, the task has failed. Any other error that it causes leaves the task in
+    doubt.
     """
 
 

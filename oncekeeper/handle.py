@@ -138,7 +138,7 @@ class Handle(Generic[R_co]):
         return await _in_thread(lambda: self.cancel(running=running))
 
     def progress(self) -> TaskProgress | None:
-        """Returns what the running task has told last by ``current_task().progress()``, or None."""
+        """Returns what the running task has last reported with ``current_task().progress()``, or None."""
         from oncekeeper.context import TaskProgress
 
         told = self._asked().task(self.task_id).get("progress")
@@ -193,6 +193,7 @@ class Handles(Sequence[Handle[R]]):
             self._ends.append((self._ends[-1] if self._ends else 0) + len(part))
 
     def ids(self) -> Iterator[TaskId]:
+        """Yields the ids of the tasks, without making their handles."""
         for part in self.parts:
             yield from part
 

@@ -26,12 +26,12 @@ TRACE_CHARS_MAX = 3000
 
 
 class JavaError(ForeignError):
-    """A Java handler threw an exception. Its class has the name of the exception's."""
+    """A Java handler threw an exception. This error's class has the same name as the Java exception's class."""
 
 
 @functools.cache
 def java_error(name: str) -> type[JavaError]:
-    """Returns what stands for an exception class of Java in ``retry_on`` and ``give_up_on``."""
+    """Returns the Python class for a Java exception, for use in ``retry_on`` and ``give_up_on``."""
     return type(name, (JavaError,), {})
 
 
@@ -76,7 +76,7 @@ class JavaClass(Embedded):
     """A Java class that runs tasks, by its full name. It implements the interface in ``Handler.java``.
 
     ``path``: jars and folders with classes, relative to the folder in which the application starts; "lib/*" stands
-    for all jars in there. ``options``: of the JVM, in place of ours."""
+    for all jars in there. ``options``: the options of the JVM, which replace the default ones."""
 
     _all: ClassVar[list[JavaClass]] = []
 

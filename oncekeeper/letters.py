@@ -13,7 +13,7 @@ ON_DEAD, ON_HELD = "on_dead", "on_held"
 class Letter(msgspec.Struct, frozen=True):
     """A task that became a dead letter, or that may have run and waits for a person.
 
-    ``arguments`` is empty if they are so large that no message can hold them and the rest.
+    ``arguments`` is empty if the letter would otherwise be larger than a task's body may be.
     """
 
     id: str

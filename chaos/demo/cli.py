@@ -37,7 +37,7 @@ def demo(
     ] = None,
     json: JsonOption = False,
 ) -> int:
-    """Three nodes charge orders while the leader and workers are killed; the money is then counted."""
+    """Charge orders on three nodes, kill the leader and workers, and count the money."""
     if not ORDERS_MIN <= orders <= ORDERS_MAX:
         raise CliError(f"orders={orders} must be from {ORDERS_MIN} to {ORDERS_MAX}", BAD_USAGE)
     if dir is not None and dir.exists() and (not dir.is_dir() or any(dir.iterdir())):

@@ -46,7 +46,9 @@ def up(
     dir: DirOption = DIRECTORY,
     port: Annotated[
         int | None,
-        typer.Option("--port", help=f"The first broker's; 0: free ones. {PORT} for a new directory."),
+        typer.Option(
+            "--port", help=f"The first broker's port; 0: any free ports. {PORT} for a new directory."
+        ),
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="Return when the brokers answer.")] = False,
     timeout: Annotated[
@@ -54,7 +56,7 @@ def up(
     ] = 90.0,
     json: JsonOption = False,
 ) -> int:
-    """Start one Kafka broker, or three; an existing directory is resumed with all that is in it."""
+    """Start one or three Kafka brokers. An existing directory keeps its data."""
     kafka = _opened(dir, brokers, port)
     if detach:
         kafka.start(attached=False, timeout_s=timeout)
@@ -123,7 +125,7 @@ def down(
     ] = 20.0,
     json: JsonOption = False,
 ) -> int:
-    """Stop the brokers. What they hold stays in the directory."""
+    """Stop the brokers. Their data stays in the directory."""
     from oncekeeper.chaos.local_kafka.broker import Kafka
 
     kafka = Kafka.open(dir)
@@ -146,7 +148,7 @@ def _named(numbers: list[int]) -> str:
 
 @kafka_app.command("status")
 def status(dir: DirOption = DIRECTORY, json: JsonOption = False) -> int:
-    """Each broker's process and address, and whether it answers; 3 if none does."""
+    """Show each broker's process and address. The exit code is 3 if none answers."""
     from oncekeeper.chaos.local_kafka.broker import Kafka
 
     document = _document(Kafka.open(dir))

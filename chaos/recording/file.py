@@ -51,6 +51,7 @@ HISTORY: Final = "History"
 
 
 def write(history: History, path: Path) -> None:
+    """Writes the history as JSON lines, which ``read`` loads again."""
     about = {
         "event": HISTORY,
         "format": FORMAT,

@@ -30,17 +30,18 @@ def simulate(
     seed: Annotated[
         int | None, typer.Option("--seed", help="The first run's seed; alone, the only run.")
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", help="Processes; 0: one a core.")] = 0,
+    jobs: Annotated[int, typer.Option("--jobs", help="How many processes; 0: one for each core.")] = 0,
     nodes: Annotated[int, typer.Option("--nodes", help="2, 3 or 5; 0: by seed.")] = 0,
     plant: Annotated[str, typer.Option("--plant", help="Put this bug into the code first.")] = "",
     plants: Annotated[
         bool, typer.Option("--plants", help="Try every planted bug, and say which seed finds it first.")
     ] = False,
     only_faults: Annotated[
-        str, typer.Option("--only-faults", help="Of a run's faults these alone, by number: 0,2 or none.")
+        str,
+        typer.Option("--only-faults", help="Inject only these faults of the run, by number: 0,2 or none."),
     ] = "",
     fault: Annotated[
-        str, typer.Option("--fault", help="One fault of this kind, instead of what the seed draws.")
+        str, typer.Option("--fault", help="Inject one fault of this kind, and no random ones.")
     ] = "",
     long_lives: Annotated[
         bool,

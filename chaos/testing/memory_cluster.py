@@ -98,6 +98,7 @@ class InMemoryCluster:
         return task.submit(*args, **kwargs)
 
     def close(self) -> None:
+        """Ends the cluster, and gives the applications their own clients back."""
         for app in tuple(self._clients) if self._has_hooks else ():
             beside_the_loop(partial(call_stop_hooks, app.stop_hooks, self._loop.loop))
         self._loop.close()
@@ -326,6 +327,7 @@ class InMemoryCluster:
         self._world.propose((PutQueue(queue, True, "test"),))
 
     def resume(self, queue: str = "default") -> None:
+        """Lets the tasks of a paused queue start again."""
         self._world.propose((PutQueue(queue, False, "test"),))
 
     def cancel(self, task: Known) -> None:

@@ -69,7 +69,7 @@ class KeyAnswer(msgspec.Struct):
 async def put_access(node: NodeApi, name: str, body: AccessBody) -> KeyAnswer:
     """Let a person or program use the cluster
 
-    Or change its role. Either way, it gets a new key, and a former one is not valid any more.
+    An existing name gets the new role and a new key, and its former key becomes invalid.
     """
     return KeyAnswer(
         name, body.role, await give_access(node, name, body.role, int(body.expires), body.name())

@@ -34,7 +34,7 @@ class AttentionAnswer(msgspec.Struct):
 async def get_attention(node: NodeApi) -> AttentionAnswer:
     """What needs a person
 
-    The most harmful first; nothing if all is well. `command` helps, or shows more. `since` is a time, or
+    The most harmful problem comes first. `command` is a command that helps, or shows more. `since` is a time, or
     milliseconds ago.
     """
     status = msgspec.convert(await get_status(node, LocalQuery()), Status, from_attributes=True)

@@ -21,7 +21,7 @@ class ErrorsQuery(LocalQuery):
 async def get_errors(node: NodeApi, query: ErrorsQuery) -> ErrorsAnswer | LocalCauses:
     """Failures by cause
 
-    Those with tasks that gave up and were not retried come first, then the latest. `GET /v1/tasks?cause=…`
+    Causes with dead letters come first, and then the most recent ones. `GET /v1/tasks?cause=…`
     lists the tasks of a cause.
     """
     if query.local:

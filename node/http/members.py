@@ -75,7 +75,7 @@ class NewMember(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 async def post_member(node: NodeApi, body: NewMember) -> MembersAnswer:
     """Add a node
 
-    It gets a vote when it has copied the ledger, unless it shall observe.
+    It gets a vote when it has copied the ledger, unless `votes` is false.
     """
     raft, http = Address.parse(body.raft, "raft"), Address.parse(body.http, "http")
     wanted = Member(
@@ -109,6 +109,6 @@ class LeavingMember(msgspec.Struct, forbid_unknown_fields=True):
 async def post_remove(node: NodeApi, body: LeavingMember) -> MembersAnswer:
     """Remove a node for good
 
-    If it runs, it ends its tasks first.
+    It first finishes its running tasks.
     """
     return _shown(await remove_member(node, body.node))

@@ -16,7 +16,7 @@ from oncekeeper.node.telemetry.metrics import as_json, prometheus_text
 async def get_metrics(node: NodeApi) -> str:
     """Metrics for Prometheus
 
-    Of this node alone; docs/reference/metrics.md says what each counts.
+    They are those of this node alone; docs/reference/metrics.md says what each counts.
     """
     return prometheus_text(await gather(node))
 

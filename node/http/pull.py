@@ -58,7 +58,7 @@ async def post_pull(node: NodeApi, request: web.Request, body: PullBody) -> Pull
     """Fetch tasks to run
 
     Waits for the first one up to `wait_ms`. Each node gives only the tasks that it has claimed, so ask all nodes.
-    From now on each task has `ttr_ms` until its answer must be here. Otherwise it is in doubt.
+    Answer for each task within its `ttr_ms`, or it is in doubt.
     """
     if not node.takes_work:
         raise Unavailable("this node runs no tasks now")

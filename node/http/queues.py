@@ -20,7 +20,7 @@ from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 async def get_queues(node: NodeApi, query: LocalQuery) -> QueuesAnswer:
     """Queues
 
-    Those that a handler names, and those that were ever paused. Any other name is a queue, too.
+    Lists the queues that a handler names, or that were ever paused. You may also submit to any other name.
     """
     return await list_queues(node, query.local)
 
@@ -31,16 +31,16 @@ class PausedAnswer(msgspec.Struct):
 
 
 async def post_pause(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
-    """Start nothing more of a queue
+    """Pause a queue
 
-    What runs goes on.
+    Running tasks continue, and no others start.
     """
     await propose_one(node, PutQueue(queue, True, body.name()), "the change")
     return PausedAnswer(queue, True)
 
 
 async def post_resume(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
-    """Let a queue go on"""
+    """Resume a paused queue"""
     await propose_one(node, PutQueue(queue, False, body.name()), "the change")
     return PausedAnswer(queue, False)
 
@@ -61,7 +61,7 @@ class LimitBody(ActBody, kw_only=True):
 async def post_limits(node: NodeApi, queue: str, body: LimitBody) -> LimitAnswer:
     """Change the limits and the share of a queue
 
-    For all nodes, and lastingly.
+    The change holds for all nodes, and survives restarts.
     """
     if body.as_declared:
         return shown_limit(queue, await as_declared(node, queue))
@@ -93,7 +93,7 @@ class HandlersAnswer(msgspec.Struct):
 
 
 async def get_handlers(node: NodeApi) -> HandlersAnswer:
-    """What the application registers"""
+    """The handlers of the application"""
     rows = []
     measured = node.flow().handlers
     for name, info in sorted(node.handlers.items()):
@@ -118,9 +118,9 @@ class SkippedAnswer(msgspec.Struct):
 
 
 async def post_skip(node: NodeApi, query: LocalQuery, body: SkipBody) -> SkippedAnswer:
-    """Accept that a log deleted tasks unread
+    """Accept that the log has lost tasks
 
-    Where the log's retention passed a position that was not committed, the partition waits, and its owner's
-    `notes` say so. 409: the partition does not wait.
+    If the log has deleted tasks before they ran, their partition waits, and its owner's `notes` say so. This
+    request lets it continue. 409: the partition does not wait.
     """
     return SkippedAnswer(body.partition, await skip_partition(node, body.partition, body.name(), query.local))

@@ -103,21 +103,21 @@ class DeletedAnswer(msgspec.Struct):
 async def delete_schedule(node: NodeApi, name: str, query: DeleteQuery) -> DeletedAnswer:
     """Delete a schedule
 
-    What has fired still runs. 409: the application's code declares it.
+    Tasks that it has submitted still run. 409: the application's code declares it.
     """
     await change_schedules.delete(node, name, query.by or "http")
     return DeletedAnswer(name)
 
 
 async def pause_schedule(node: NodeApi, name: str, body: ActBody) -> ScheduleRow:
-    """Fire no more"""
+    """Pause a schedule"""
     return _row(node, name, await change_schedules.pause(node, name, body.name(), paused=True))
 
 
 async def resume_schedule(node: NodeApi, name: str, body: ActBody) -> ScheduleRow:
-    """Fire again
+    """Resume a schedule
 
-    From now on: what was due during the pause was not missed, it was not wanted.
+    Times that passed during the pause do not fire, and do not count as missed.
     """
     return _row(node, name, await change_schedules.pause(node, name, body.name(), paused=False))
 
@@ -134,8 +134,8 @@ class FiredAnswer(msgspec.Struct):
 async def fire_schedule(node: NodeApi, request: web.Request, name: str, body: FiringBody) -> FiredAnswer:
     """Fire once more, now
 
-    Submits the schedule's task, paused or not; its times are not touched. With an `id` of your own (POST
-    /v1/ids), asking again is safe.
+    Submits the schedule's task, even if the schedule is paused. Its times do not change. With an `id` of your own
+    (POST /v1/ids), asking again is safe.
     """
     task_id = read_id(body.id, "id") if body.id is not None else None
     fired = await change_schedules.fire(node, request.app[BLOCKS], name, task_id, body.name())

@@ -50,7 +50,8 @@ class TasksQuery(LocalQuery):
 async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> TasksAnswer | Page:
     """Find tasks
 
-    Newest first for executed ones and without a state. A page may be short or empty and have a `next`.
+    For executed tasks, and without `state`, the newest come first. Continue while there is a `next`, even after an
+    empty page.
     """
     wanted = msgspec.convert(query, WantedTasks, from_attributes=True)
     if query.local:

@@ -21,10 +21,10 @@ from oncekeeper.node.operations.status import StatusAnswer, cluster_status, own_
 async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalStatus:
     """Tasks by state
 
-    Sums over all partitions, each by its owner's report. A partition that nobody reports counts all that is
-    not committed as waiting. `idle` is true only if nothing was waiting, delayed, running or in an outbox at
-    one moment after the call came, and every partition was accounted for; suspects may remain. `held` of the
-    suspects wait for a human. `fresh` is false without a quorum.
+    Each partition's owner reports its counts. Without a report, all uncommitted tasks of the partition count as
+    waiting. `idle` is true if all partitions were reported, and at one moment after the request no task was
+    waiting, delayed, running or in an outbox. There may still be suspects; `held` counts those that wait for a
+    person. `fresh` is false without a quorum.
     """
     return await own_report(node) if query.local else await cluster_status(node)
 
@@ -51,7 +51,7 @@ async def get_node(node: NodeApi, request: web.Request, query: NodeQuery) -> Nod
 async def get_nodes(node: NodeApi, request: web.Request) -> NodesAnswer:
     """All nodes
 
-    One row a node of the cluster; a node that did not answer has `up: false` and the `error`. `sessions` is
+    There is one row for each node. A node that did not answer has `up: false` and the `error`. `sessions` is
     what the ledger holds of each live node.
     """
     return await all_nodes(node, request.app[REFUSED])

@@ -91,11 +91,11 @@ class SubmitQuery(Query):
 async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) -> SubmitAnswer:
     """Submit tasks
 
-    One message, or `{"tasks": [...]}`, or one message a line as application/x-ndjson. All of a call is stored
-    durably before the answer, or nothing of it. `duplicates` counts ids that the ledger knew, or that came
-    twice in the call; they are answered too, and not run again. A 503 says that surely nothing was stored; a
-    504 has `unknown: true` and `ids`: send the same again with these ids. `past` counts tasks whose `due` is
-    past: they run now. 409: a `key` was submitted before, with another handler or body.
+    Send one message, or `{"tasks": [...]}`, or one message per line as application/x-ndjson. All tasks are stored
+    durably before the answer, or none. `duplicates` counts tasks that were submitted before, and do not run again.
+    `past` counts tasks whose `due` is past, and which run now. After 503 nothing was stored. After 504 (`unknown:
+    true`), send the same tasks again with the `ids` of the answer. 409: a `key` was submitted before, with another
+    handler or body.
     """
     if query.together and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")

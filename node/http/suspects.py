@@ -59,10 +59,10 @@ class RulingsAnswer(msgspec.Struct):
 async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     """Rule on suspects
 
-    `executed`: it took effect and never runs again. `not_executed`: it runs again. One `outcome` an id:
-    ruled, lost again (under another fence: look again), executed already, running, cancelled, dead, unknown,
-    no suspect. 409: none was ruled. Asking again is safe. `fences` may be left out, unless one of the tasks
-    was in doubt before.
+    `executed`: it took effect and never runs again. `not_executed`: it runs again. Each id gets an `outcome`:
+    ruled, lost again (under another fence: look again), executed already, running, cancelled, dead, unknown, no
+    suspect. 409: none was ruled. Asking again is safe. `fences` may be left out, unless one of the tasks was in
+    doubt before.
     """
     if body.fences is None:
         fences = await first_fences(node, [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)])

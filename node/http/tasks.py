@@ -106,7 +106,7 @@ class WhyQuery(Query):
 async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer | TaskHistory:
     """One task
 
-    Message, state, places in the log, attempts, decisions.
+    The answer has its message, state, places in the log and attempts, and the decisions about it.
     """
     return await local_history(node, id) if query.local else view(await gather(node, id))
 
@@ -114,7 +114,7 @@ async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer |
 async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
     """The story of one task
 
-    The same, and `story`: sentences in the order of time.
+    Answers like `GET /v1/tasks/{id}`, and adds `story`: sentences that say what happened, oldest first.
     """
     facts = await gather(node, id)
     answer = msgspec.structs.replace(view(facts), story=why.story(facts))
@@ -171,8 +171,8 @@ def _event_row(event: RecordedEvent) -> EventRow:
 async def get_tree(node: NodeApi, id: TaskId) -> Branch:
     """Which tasks come before a task
 
-    `before` has those that it waits for (`after` in its message), and so on. Neighbours that were submitted
-    together are one branch. `more`: so many were left out, because the tree is too large.
+    `before` has the tasks that it waits for (`after` in its message), each with its own `before`. Consecutive tasks
+    that were submitted together are one branch. `more` counts those that were left out of a large tree.
     """
     return await tree_of(node, id)
 
@@ -183,7 +183,8 @@ async def get_tree(node: NodeApi, id: TaskId) -> Branch:
 async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     """What a task has printed and logged
 
-    By attempt. Attempts that failed are kept as long as the history; of others, only running and recent ones.
+    The output of failed attempts is kept as long as the history. That of other attempts is kept only while they
+    run, and for a short time after.
     """
     return await task_logs(node, id, query.local)
 
@@ -207,7 +208,7 @@ class ResultAnswer(msgspec.Struct):
 
 
 async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAnswer:
-    """What came of a task
+    """The result of a task
 
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
     returned; an executed task without a known result was settled by evidence, or its history is lost
@@ -246,11 +247,11 @@ class CancelBody(ActBody):
 
 
 async def post_cancel(node: NodeApi, id: TaskId, body: CancelBody) -> ActAnswer:
-    """Delete a task before it starts, or stop it
+    """Cancel a task before it starts, or stop it
 
-    200: it will not run again. With `running`, `state` may still be `suspect`: it was stopped, and evidence decides
-    whether it took effect; or `running`: it ends when no other task is harmed by that.
-    409: too late, and `state` says what it is.
+    200: it will not run again. With `running`, the new `state` may be `suspect`: the task was stopped, and may have
+    taken effect. It may also be `running`: the task is killed when the other tasks of its process have ended. 409:
+    it is too late, and `state` says why.
     """
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
@@ -262,7 +263,7 @@ async def post_cancel(node: NodeApi, id: TaskId, body: CancelBody) -> ActAnswer:
 async def post_retry(node: NodeApi, id: TaskId, body: ActBody) -> ActAnswer:
     """Run a dead or cancelled task again
 
-    From attempt 1. 409: it is neither, or its message is gone (`outcome`).
+    It begins with attempt 1. 409: it is neither dead nor cancelled, or its message is gone (`outcome`).
     """
     await cancel_and_retry.retry(node, id, body.name())
     return ActAnswer(id_text(id), "revived", state_of(node.ledger, id))
@@ -283,7 +284,7 @@ class ManyAnswer(msgspec.Struct):
 
 
 async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
-    """Delete tasks before they start
+    """Cancel tasks before they start
 
     `refused` names those that had started or ended. Asking again is safe.
     """
@@ -293,7 +294,7 @@ async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
     """Run dead or cancelled tasks again
 
-    `refused` names those that are neither, or whose message is gone.
+    `refused` names those that are in another state, or whose message is gone.
     """
     return await _do_many(node, body, cancel_and_retry.retry_all)
 
@@ -330,8 +331,9 @@ class RescheduleBody(ActBody, kw_only=True):
 async def post_reschedule(node: NodeApi, id: TaskId, body: RescheduleBody) -> ActAnswer:
     """Let a delayed task run at another time
 
-    `due` is an ISO 8601 time within a year; past: now. 200: it runs by that time alone. 409: it has started
-    or ended (`state`), or waits for no time. 504: unknown; asking again is safe.
+    `due` is an ISO 8601 time within a year; if it is past, the task runs now. 200: only the new time counts. 409:
+    the task has started or ended (`state`), or is not delayed. 504: the outcome is unknown, and you can safely ask
+    again.
     """
     state = await reschedule(node, id, body.due)
     return ActAnswer(id_text(id), "rescheduled", state, when(body.due))
@@ -348,6 +350,7 @@ class DelaysAnswer(msgspec.Struct):
 async def post_delays_changed(node: NodeApi, body: DelaysBody) -> DelaysAnswer:
     """Between nodes: delayed tasks were moved
 
-    Forget what is known of these partitions' delayed tasks; `clear`: nothing of it is in a claim.
+    The node forgets the delayed tasks that it has loaded from these partitions. `clear` is true if it is not
+    claiming any of them.
     """
     return DelaysAnswer(await forget_fetched(node, frozenset(body.partitions)))

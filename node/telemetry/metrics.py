@@ -109,18 +109,18 @@ counter   fenced_total                              how often the node lost its 
 counter   history_dropped_rows_total                rows of the history that were deleted before PostgreSQL had them
 gauge     history_unshipped_timestamp_seconds       since when history waits for PostgreSQL; absent: none does
 gauge     history_waiting_rows                      rows of the history that PostgreSQL has not got yet
-histogram http_request_seconds{route}               until the HTTP API had answered
+histogram http_request_seconds{route}               how long the HTTP API took to answer
 counter   http_requests_total{route status}         answers of the HTTP API
 histogram journal_sync_seconds                      syncs of the Raft journal; the node does nothing else meanwhile
 counter   killed_at_ttr_total{handler}              tasks whose worker was killed at their time-to-run
-gauge     lease_remaining_seconds                   until the node must stop its work, if no heartbeat is confirmed
+gauge     lease_remaining_seconds                   time left until the node stops work without a new heartbeat
 gauge     ledger_tasks{state}                       tasks by state (the same on all nodes)
 histogram loop_lag_seconds                          how late the node's event loop wakes a timer, once a second
 gauge     memory_bytes                              memory of the node, without its workers
 gauge     oldest_held_timestamp_seconds             since when a suspect waits for a person; absent if none does
-gauge     oldest_waiting_timestamp_seconds{queue}   since when the oldest task could run that waits; absent: none
+gauge     oldest_waiting_timestamp_seconds{queue}   since when the oldest waiting task is due; absent if none waits
 gauge     partitions_blocked                        partitions that wait for `oncekeeper queue skip`
-histogram proposal_seconds                          until the ledger had decided on claims, settlements, heartbeats
+histogram proposal_seconds                          how long the ledger took to answer a proposal
 gauge     queue_paused{queue}                       1 if a person has paused the queue (the same on all nodes)
 gauge     queue_running{queue}                      tasks that the node has claimed and that run
 gauge     queue_unserved{queue}                     1 if no live node takes tasks of the queue
@@ -140,12 +140,12 @@ counter   suspects_total{reason}                    tasks that came in doubt (th
 gauge     takes_work                                1 if the node takes tasks
 histogram task_duration_seconds{handler}            how long tasks ran; of short ones, the mean of their batch
 histogram task_lateness_seconds                     the same as task_wait_seconds, of delayed tasks only
-histogram task_wait_seconds{queue}                  from when tasks could run until their first attempt
+histogram task_wait_seconds{queue}                  how long due tasks waited for their first attempt
 counter   tasks_appended_total                      tasks that were written to the log (the same on all nodes)
 gauge     tasks_delayed                             tasks whose time has not come, in the node's partitions
 gauge     tasks_paused                              tasks whose queue a person has paused, in the node's partitions
 gauge     tasks_running                             tasks that the node has claimed
-gauge     tasks_stuck{cause}                        so many tasks at least will not move without a person
+gauge     tasks_stuck{cause}                        lower bound of the tasks that cannot move without a person
 gauge     tasks_waiting                             tasks that could run now, in the node's partitions
 counter   worker_kills_total{reason}                worker processes that were killed, or that died (crashed)
 counter   worker_restarts_total                     worker processes that were replaced

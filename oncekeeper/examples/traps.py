@@ -30,6 +30,7 @@ def caught(home: Path) -> dict[str, int]:
 
 
 def pause_if_told(home: Path, place: str) -> None:
+    """Waits here to be killed, if a file ``traps/PLACE`` in ``home`` asks for that."""
     try:
         (home / "traps" / place).unlink()
     except FileNotFoundError:
