@@ -12,7 +12,8 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
-from tests.support.docs import DOCS
+from tests.support.docs import DOCS, examples
+from tests.support.procedures import commands_of
 
 MODEL = """
 from django.db import models
@@ -80,7 +81,9 @@ def test_a_new_project_that_follows_the_page_packs_its_orders(tmp_path: Path) ->
     (tmp_path / "mysite" / "urls.py").write_text(URLS)
     python("manage.py", "makemigrations", "orders")
     python("manage.py", "migrate")
-    oncekeeper(tmp_path, "cluster", "up", "--app", "mysite.tasks:app", "--nodes", "1", "--detach")
+    (example,) = examples("start/django.md", "console")
+    _install, up = commands_of(example)
+    oncekeeper(tmp_path, *up.split()[1:])
     try:
         assert python("-c", REQUESTS) == "[1, 2, 3]"
         eventually("all are packed", lambda: python("-c", STATUSES) == "['packed', 'packed', 'packed']")

@@ -116,6 +116,19 @@ def test_a_backup_is_made_and_restored(machine: Machine) -> None:
     machine.each_task_ran_once()
 
 
+def test_nodes_that_are_told_of_a_restore_give_out_much_higher_ids(machine: Machine) -> None:
+    machine.run(UP)
+    machine.version()
+    machine.run("oncekeeper wait --idle --timeout 60")
+    machine.run("oncekeeper cluster down")
+    machine.run(*procedure("operate/backup.md", "Copies that no node notices"))
+    machine.run(UP)
+    machine.each_task_ran_once()
+    tasks = json.loads(machine.run("oncekeeper task list --state executed --json"))["tasks"]
+    before, after = sorted(int(task["id"]) for task in tasks)
+    assert after > before + 10**9
+
+
 def test_tasks_are_encrypted_and_the_key_is_changed(machine: Machine) -> None:
     (machine.folder / "etc" / "oncekeeper").mkdir(parents=True)
     said = [machine.run(command) for command in procedure("operate/encryption.md", "Encrypted tasks")]

@@ -196,6 +196,23 @@ def test_a_backup_is_recovered_at_another_address(hosts: Hosts, port: int, tmp_p
     all_ran_once(hosts, 5, returning=(1, 2, 3), more=names("behind"))
 
 
+@pytest.mark.parametrize(
+    ("heading", "number", "members"),
+    [("Several machines", 2, {"n1", "n2", "n3"}), ("Nodes that come and go", 4, {"n1", "n3", "n4"})],
+)
+def test_a_new_machine_takes_the_place_of_a_lost_one(
+    hosts: Hosts, heading: str, number: int, members: set[str]
+) -> None:
+    pay(hosts, 1, *names("before"))
+    hosts.run(2, "oncekeeper", "cluster", "down")
+    shutil.rmtree(hosts.folder(2) / "oncekeeper-data")
+    follow(hosts, 1, *procedure("operate/cluster.md", heading, example=1))
+    pay(hosts, number, *names("before"), *names("after"))
+    hosts.run(number, "oncekeeper", "wait", "--idle", "--timeout", "60")
+    assert set(open_cluster(hosts.folder(1) / "oncekeeper-data").peers) == members
+    assert effects(hosts) == Counter([*names("before"), *names("after")])
+
+
 @pytest.mark.parametrize("lost", [("n1", "n2"), ("n1", "n2", "n3")])
 def test_one_machine_whose_nodes_have_lost_their_data_is_recovered(
     tmp_path: Path, lost: tuple[str, ...]

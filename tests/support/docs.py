@@ -17,6 +17,17 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 GENERATED = re.compile(r"(<!-- (\w+)([^:>]*): made from [^>]*-->\n).*?(<!-- end of \2 -->)", re.S)
+BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
+
+
+def by_hand(page: str | Path) -> str:
+    """Returns the text of a page without its generated parts."""
+    return GENERATED.sub("", (DOCS / page).read_text("utf-8"))
+
+
+def examples(page: str | Path, language: str) -> list[str]:
+    """Returns the page's blocks of code in this language, in their order."""
+    return [text for its_language, text in BLOCK.findall(by_hand(page)) if its_language == language]
 
 
 def generated_pages() -> list[Path]:

@@ -15,9 +15,14 @@ def listing(page: str, heading: str, example: int = 0) -> str:
 
 
 def procedure(page: str, heading: str, example: int = 0) -> list[str]:
-    """Returns the commands of an example under this heading, without their comments. A line that ends with a
-    backslash or a pipe goes on in the next one."""
-    commands = re.findall(r"^\$ ((?:.*[\\|]\n)*.*?)(?: +#.*)?$", listing(page, heading, example), re.M)
+    """Returns the commands of an example under this heading."""
+    return commands_of(listing(page, heading, example))
+
+
+def commands_of(example: str) -> list[str]:
+    """Returns the commands without their comments. A line that ends with a backslash or a pipe goes on in the next
+    one."""
+    commands = re.findall(r"^\$ ((?:.*[\\|]\n)*.*?)(?: +#.*)?$", example, re.M)
     assert commands
     return commands
 

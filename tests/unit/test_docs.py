@@ -25,7 +25,8 @@ from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.worker import work_journal as journal
 from oncekeeper.worker.frames import FRAME_BYTES_MAX, CancelTask, Job, Progressed, ReportFrame, WorkerHello
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Part, Report, Work
-from tests.support.docs import DOCS, GENERATED, generated_pages, written
+from tests.support.docs import BLOCK, DOCS, GENERATED, by_hand, generated_pages, written
+from tests.support.examples import TESTED_BY
 from tests.support.imports import FOLDERS, sources
 from tests.support.reference.commands import commands
 from tests.support.surface import MODULES
@@ -35,7 +36,6 @@ from tests.support.surface import MODULES
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 
 
 def by_name(path):
@@ -78,6 +78,15 @@ def said_commands(path):
                 words.append(token)
 
 
+def our_command(words):
+    """Returns the command `oncekeeper` among these words, also if sudo, docker or kubectl runs it."""
+    if words[0] in ("sudo", "docker", "kubectl") and {"-u", "exec"} & set(words):
+        # The last one, because a container may have that name, too.
+        named = [at for at, word in enumerate(words) if re.fullmatch(r"(.*/bin/)?oncekeeper", word)]
+        return ["oncekeeper", *words[named[-1] + 1 :]]
+    return words if words[0] == "oncekeeper" else []
+
+
 @pytest.mark.parametrize("path", DOCUMENTS, ids=by_name)
 def test_links_lead_somewhere(path):
     for target in LINK.findall(BLOCK.sub("", path.read_text("utf-8"))):
@@ -98,8 +107,9 @@ def test_python_in_documents_compiles(path):
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=by_name)
 def test_commands_in_documents_exist_with_their_options(path):
-    for words in said_commands(path):
-        if words[0] != "oncekeeper":
+    for line in said_commands(path):
+        words = our_command(line)
+        if not words:
             continue
         path_words = tuple(words[1:3]) if tuple(words[1:3]) in COMMANDS else tuple(words[1:2])
         if path_words == ("--install-completion",):
@@ -136,6 +146,31 @@ def test_messages_in_documents_are_json_and_are_tasks():
     assert right
     for text in right:
         jsonschema.validate(json.loads(text), schema)
+
+
+# --- the manual is short, and a test takes each of its examples -------------------------------------------------
+
+MANUAL = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+MANUAL_WORDS_MAX, PAGE_WORDS_MAX = 45_000, 2_600
+
+
+def test_the_manual_is_short():
+    """Counts all that is written by hand, also code. A word has at least one letter or digit."""
+    words = {
+        by_name(page): sum(bool(re.search(r"\w", each)) for each in by_hand(page).split()) for page in MANUAL
+    }
+    assert {page: count for page, count in words.items() if count > PAGE_WORDS_MAX} == {}
+    assert sum(words.values()) <= MANUAL_WORDS_MAX, "say each thing once; move details into docstrings"
+
+
+@pytest.mark.parametrize("path", MANUAL, ids=by_name)
+def test_each_example_has_a_test(path):
+    """If this fails, let a test take the new example from its page, and count it in tests/support/examples.py."""
+    page, text = by_name(path).removeprefix("docs/"), by_hand(path)
+    tests = TESTED_BY.get(page, {})
+    assert sum(language != "text" for language, _ in BLOCK.findall(text)) == sum(tests.values())
+    assert not re.search(r"\n\n    \S", BLOCK.sub("", text)), "put examples between ```"
+    assert [test for test in tests if page not in (ROOT / "tests" / test).read_text("utf-8")] == []
 
 
 # --- the reference is generated from the code, and leaves nothing out -------------------------------------------

@@ -1,0 +1,55 @@
+"""Which tests take the examples of each page of the manual, and how many blocks of code each takes.
+
+Blocks that are marked ``text`` are drawings or output, and are not counted. The tests run the examples word for
+word, with their own addresses and folders. These are only compared with the code, and not run:
+
+- what needs systemd, Docker, Kubernetes or nginx, and the settings for an OpenID Connect provider;
+- commands that build or install (``make``, ``pip``), and benchmarks, which take minutes.
+
+The Python of other-languages.md and fastapi.md is compared with the programs in examples/, which other tests run.
+"""
+
+GUIDES = "unit/test_examples_of_guides.py"
+COMPARED = "unit/test_examples_not_run.py"
+COMMANDS = "cluster/test_commands_of_pages.py"
+ONE_MACHINE = "cluster/test_procedures_of_one_machine.py"
+PROCEDURES = "cluster/test_procedures.py"
+POSTGRES = "cluster/test_postgres_procedures.py"
+RECOVERY = "cluster/test_recovery.py"
+
+TESTED_BY: dict[str, dict[str, int]] = {
+    "README.md": {COMMANDS: 3},
+    "start/django.md": {"cluster/test_django_page.py": 3},
+    "start/fastapi.md": {COMMANDS: 2, "cluster/test_example_shop.py": 3},
+    "start/from-celery.md": {"unit/oncekeeper/test_coming_from_celery.py": 2},
+    "start/tutorial.md": {COMMANDS: 15},
+    "guides/checks.md": {GUIDES: 4},
+    "guides/delays.md": {GUIDES: 2, COMMANDS: 1},
+    "guides/flow.md": {GUIDES: 1, COMMANDS: 1},
+    "guides/handlers.md": {GUIDES: 3},
+    "guides/other-languages.md": {COMPARED: 3},
+    "guides/schedules.md": {GUIDES: 1, COMMANDS: 1},
+    "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 4},
+    "guides/together.md": {GUIDES: 6, COMMANDS: 1},
+    "guides/transactions.md": {GUIDES: 1, "contract/test_outbox.py": 1},
+    "guides/workers.md": {GUIDES: 4, "unit/oncekeeper/test_sentry.py": 1},
+    "operate/backup.md": {ONE_MACHINE: 3, RECOVERY: 2, COMPARED: 1},
+    "operate/cluster.md": {ONE_MACHINE: 2, RECOVERY: 3},
+    "operate/console.md": {COMMANDS: 3, COMPARED: 4},
+    "operate/encryption.md": {ONE_MACHINE: 2},
+    "operate/history.md": {POSTGRES: 3},
+    "operate/kafka.md": {"kafka/test_kafka_procedures.py": 11},
+    "operate/monitoring.md": {COMMANDS: 2},
+    "operate/new-code.md": {ONE_MACHINE: 4},
+    "operate/postgresql.md": {POSTGRES: 1},
+    "operate/releases.md": {POSTGRES: 1},
+    "operate/security.md": {COMMANDS: 2, PROCEDURES: 2},
+    "operate/services.md": {PROCEDURES: 1, COMMANDS: 2, COMPARED: 4, "contract/test_deploy.py": 2},
+    "operate/sizing.md": {COMMANDS: 1, COMPARED: 1},
+    "reference/cli.md": {COMMANDS: 1},
+    "reference/performance.md": {COMPARED: 1},
+    "reference/task-message.md": {COMMANDS: 3},
+    "internals/fault-suite.md": {COMMANDS: 3},
+    "internals/invariants.md": {COMMANDS: 1},
+    "internals/simulation.md": {COMMANDS: 1},
+}
