@@ -300,9 +300,8 @@ def _time_of(text: str) -> datetime | None:
 def _text(error: BaseException) -> str:
     import aiohttp
 
-    if isinstance(
-        error, aiohttp.ClientHttpProxyError
-    ):  # Its own text has the proxy's URL, with the password.
+    # The error's own text has the proxy's URL, with the password.
+    if isinstance(error, aiohttp.ClientHttpProxyError):
         return f"the proxy answered {error.status}"
     return f"{type(error).__name__}: {error}".rstrip(": ")
 

@@ -320,9 +320,8 @@ def main(text: str) -> None:
                 look_at_outbox = app.outbox.look if app.outbox else None
                 serve_inout(loop, sock, handlers, context, journal, spec, look_at_outbox)
             else:
-                with contextlib.suppress(
-                    OSError
-                ):  # the node is gone, or a handler has closed our socket: exit
+                # The node is gone, or a handler has closed our socket: exit.
+                with contextlib.suppress(OSError):
                     CpuWorker(sock).serve(handlers, context, journal)
         except BaseException as error:  # noqa: BLE001 - a signal handler of the application raised it between two tasks
             leave(error)
@@ -381,9 +380,8 @@ def end(hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop) -> NoReturn:
     watchdog = threading.Timer(CLEAN_UP_S, os._exit, (0,))
     watchdog.daemon = True
     watchdog.start()
-    call_stop_hooks(
-        hooks, asyncio.new_event_loop() if loop.is_closed() else loop
-    )  # a CPU handler may close it
+    # Use a new loop if a CPU handler has closed the old one.
+    call_stop_hooks(hooks, asyncio.new_event_loop() if loop.is_closed() else loop)
     with contextlib.suppress(BaseException):
         atexit._run_exitfuncs()
     with contextlib.suppress(Exception):  # a handler may have closed or replaced stdout

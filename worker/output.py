@@ -47,9 +47,8 @@ def read_line(text: str) -> PrintedLine:
         try:
             line = msgspec.json.decode(header, type=PrintedLine)
         except msgspec.MsgspecError:
-            return PrintedLine(
-                text
-            )  # the header was cut off, or a handler has printed such characters itself
+            # The header was cut off, or a handler has printed such characters itself.
+            return PrintedLine(text)
         return msgspec.structs.replace(line, text=line.text + printed)
     return PrintedLine(text)
 
@@ -158,9 +157,8 @@ def logging_to_node(output: TaggedOutput) -> Iterator[Callable[[tuple[str, ...]]
             return
         ours.append((ToNode(output, own), root.level))
         root.addHandler(ours[0][0])
-        if (
-            root.level == logging.WARNING
-        ):  # this is Python's default, so the application has not chosen a level
+        # WARNING is Python's default, so the application has not chosen a level.
+        if root.level == logging.WARNING:
             root.setLevel(logging.INFO)
 
     def configure(**options: Any) -> None:

@@ -389,9 +389,8 @@ def write_event(event: Event) -> None:
 
 def _write_line(line: dict[str, object]) -> None:
     # Each line has the pid of its supervisor. If a directory is started twice, two supervisors write into one file.
-    with contextlib.suppress(
-        OSError
-    ):  # on a full disk the line is lost, and the nodes are still kept running
+    # On a full disk the line is lost, but the nodes are kept running.
+    with contextlib.suppress(OSError):
         print(json.dumps({"at_ms": wall_ms(), "supervisor": os.getpid(), **line}), flush=True)
 
 

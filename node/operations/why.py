@@ -74,10 +74,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     queue_paused: bool = False
     queue_unserved: bool = False
     limit: str = ""  # a sentence about the limits that let no such task start now
-    recovery: tuple[int, int] = (
-        0,
-        0,
-    )  # the ledger's entries of its latest recovery: after the first, to the last
+    # The entries that the ledger's latest recovery wrote: the index before the first, and that of the last.
+    recovery: tuple[int, int] = (0, 0)
     stale: bool = False  # the ledger could not be asked for its latest
     progress: TaskProgress | None = None  # what the running task has told
 

@@ -126,9 +126,8 @@ class Companion:
         parameters = [
             each
             for each in signature.parameters.values()
-            if not (
-                wrappers and each.name not in names and each.name in wrappers.names
-            )  # a decorator gives it
+            # Otherwise a decorator supplies this argument.
+            if not (wrappers and each.name not in names and each.name in wrappers.names)
         ]
         own = [each.name for each in parameters if each.kind in POSITIONAL]
         self._renamed = {

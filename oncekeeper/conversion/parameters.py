@@ -186,9 +186,8 @@ def wrappers_of(function: Callable[..., Any]) -> Wrappers | None:
             reads_args = reads_kwargs = True  # written in C, so it may read both
             names |= bound_names(layer)
             continue
-        bare = types.FunctionType(
-            code, {}, None, layer.__defaults__, layer.__closure__
-        )  # has no __signature__
+        # A copy of the function that has no __signature__.
+        bare = types.FunctionType(code, {}, None, layer.__defaults__, layer.__closure__)
         own = list(signature_of(bare).parameters.values())[inspect.ismethod(layer) :]
         named = [each for each in own if each.kind in POSITIONAL]
         args, kwargs = (next((each.name for each in own if each.kind is kind), "") for kind in VARIADIC)

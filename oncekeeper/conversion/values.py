@@ -79,9 +79,8 @@ def _simpler(value: Any) -> Any:
 def _is_lazy_text(value: object) -> bool:
     """Whether ``value`` stands for a text, like the lazy translations of Django, Flask-Babel and speaklater."""
     if any(each.__module__ == "django.utils.functional" for each in type(value).__mro__):
-        return hasattr(
-            type(value), "casefold"
-        )  # a lazy object has the methods of the type that it stands for
+        # A lazy object has the methods of the type that it stands for.
+        return hasattr(type(value), "casefold")
     return isinstance(value, UserString) or type(value).__name__.lstrip("_") == "LazyString"
 
 

@@ -431,9 +431,8 @@ class OwnedTasks:
             else:
                 client.put_owned(batches_of(some), None, self.task)
             self._finish(some, SubmitState.STORED)
-        with suppress(
-            SubmitFailed, UnknownSubmit
-        ):  # a stale note stores the same ids again, and each runs once
+        # A stale note does no harm: it stores the same ids again, and each runs once.
+        with suppress(SubmitFailed, UnknownSubmit):
             self._write_notes(())
 
     # --- transactions -----------------------------------------------------------------------------------------
@@ -448,9 +447,8 @@ class OwnedTasks:
         with fork_safety.none_meanwhile():
             undone = _pop_after(transaction.submits, -1 if savepoint is None else savepoint)
             if savepoint is None:
-                if (
-                    undone and not transaction.has_written
-                ):  # it has read something for another one, which decides
+                # A transaction that has only read leaves the decision to those that write.
+                if undone and not transaction.has_written:
                     others = self._of_writers(but=transaction)
                     undone = [each for each in undone if each not in others]
                 transaction.has_written = False
@@ -464,9 +462,8 @@ class OwnedTasks:
         if not submits:
             return
         undone, first = set(submits), min(each.order for each in submits)
-        for (
-            each
-        ) in self.transactions:  # only the ends of the lists, because there may be a savepoint for each row
+        # Look only at the ends of the lists, because there may be a savepoint for each row.
+        for each in self.transactions:
             each.submits += [submit for submit in _pop_after(each.submits, first - 1) if submit not in undone]
         self.undone += _counted(self._finish(submits, SubmitState.DROPPED))
         self.give_back(submits)

@@ -163,9 +163,8 @@ class Together:
                 failed = []
         finally:
             if self.route.owned is not None:
-                self.route.owned.give_back(
-                    failed
-                )  # the handler may catch the error, and begin the block again
+                # The handler may catch the error, and begin the block again.
+                self.route.owned.give_back(failed)
 
 
 def _not_dropped(submits: Sequence[Submit]) -> list[Submit]:

@@ -30,9 +30,8 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     shutil.copytree(home, tmp_path / "backup")
     cluster.start()
     cluster.wait_up()
-    ids = [
-        task_id for _ in range(12) for task_id in cluster.submit("careful", wait="after")
-    ]  # in all partitions
+    # They go to all partitions.
+    ids = [task_id for _ in range(12) for task_id in cluster.submit("careful", wait="after")]
     pid = cluster.processes["n1"].pid
     eventually("n1 has begun some", lambda: pid in cluster.caught_by(ids))
     cluster.kill("n1")

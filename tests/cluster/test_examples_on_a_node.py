@@ -32,9 +32,8 @@ def test_each_letter_is_written_once_although_workers_are_killed(
 ) -> None:
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     monkeypatch.setenv("ONCEKEEPER_WORKER", "worker.py")
-    monkeypatch.setenv(
-        "PATH", str(Path(sys.executable).parent), prepend=os.pathsep
-    )  # the worker needs msgspec
+    # The worker needs msgspec.
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     wanted = [f"person {number:03}" for number in range(LETTERS)]
     tasks = [json.dumps({"handler": "letters.send", "body": {"to": name}}) for name in [*wanted, ""]]
     (tmp_path / "tasks.jsonl").write_text("\n".join(tasks))

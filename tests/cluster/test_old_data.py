@@ -93,9 +93,8 @@ def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
             assert differences(told[question], whole_answer(tmp_path, *question.split())) == []
         for then in told["tasks"].values():
             now = show_task(tmp_path, then["id"])
-            del now["events"][
-                len(then["events"]) :
-            ]  # at its start the node testifies again about the suspect
+            # At its start the node testifies again about the suspect.
+            del now["events"][len(then["events"]) :]
             assert differences(then, now) == []
 
         oncekeeper(tmp_path, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")

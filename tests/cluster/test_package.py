@@ -174,9 +174,8 @@ def _empty_environment(home: Path, package: Path) -> Path:
 def _files_of(*wanted: str) -> Iterator[Path]:
     """Yields the top-level files and folders of these distributions and of all that they require."""
     seen: set[str] = set()
-    ahead = [
-        Requirement(each) for each in (*wanted, "setuptools")
-    ]  # setuptools builds the source distribution
+    # Setuptools builds the source distribution.
+    ahead = [Requirement(each) for each in (*wanted, "setuptools")]
     while ahead:
         requirement = ahead.pop()
         if requirement.name in seen or (

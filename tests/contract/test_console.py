@@ -38,9 +38,8 @@ Browser = TestClient[Any, Any]
 async def browsing(url: str = "", **answers: Any) -> AsyncIterator[tuple[Browser, FakeNode]]:
     """Yields a browser that is not signed in, and the node."""
     with serving(ANSWERS | answers) as node:
-        nodes = NodeClient(
-            ["127.0.0.1:1", f"127.0.0.1:{node.port}"], TOKEN, None
-        )  # nothing listens at the first
+        # Nothing listens at the first.
+        nodes = NodeClient(["127.0.0.1:1", f"127.0.0.1:{node.port}"], TOKEN, None)
         app = ConsoleServer(nodes, Signer(TOKEN), "/srv/data", url).app()
         async with TestClient(TestServer(app), cookie_jar=CookieJar(unsafe=True)) as browser:
             yield browser, node

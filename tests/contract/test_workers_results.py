@@ -154,9 +154,8 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
 @pytest.mark.parametrize("kind", ["io", "cpu"])
 async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> None:
     async with bench(here("work"), app=APP) as it:
-        await it.run(
-            f"kept.{kind}", *bodies(*range(1, 51)), start=101
-        )  # the first tasks of a process are not quick
+        # The first tasks of a process are not quick.
+        await it.run(f"kept.{kind}", *bodies(*range(1, 51)), start=101)
         number = it.submit(f"kept.{kind}", bodies(1, 2, WAITS))
         await eventually_async("the first results are stored", lambda: {1, 2} <= kept().keys())
         here("go-on").touch()

@@ -88,9 +88,8 @@ def test_a_newer_key_file_is_refused() -> None:
 def test_a_newer_note_of_a_restore_is_refused(tmp_path: Path) -> None:
     note = RestoreNote(tmp_path)
     note.write(1234)
-    assert (
-        int((tmp_path / "restored").read_text()) == note.at_ms() == 1234
-    )  # release 0.1.0 reads it with int()
+    # Release 0.1.0 reads it with int().
+    assert int((tmp_path / "restored").read_text()) == note.at_ms() == 1234
     (tmp_path / "restored").write_text("format 2\nwhatever\n")
     with pytest.raises(ConfigError, match=f"restored: {NEWER}"):
         note.at_ms()

@@ -28,9 +28,8 @@ class Buffers:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._partitions: dict[int, PartitionBuffer] = {}
-        self._stuck: dict[
-            int, tuple[int, int]
-        ] = {}  # (committed position, lowest offset that Kafka still has)
+        # By partition: the committed position, and the lowest offset that Kafka still has.
+        self._stuck: dict[int, tuple[int, int]] = {}
         self._skips: set[int] = set()
         self._commits: dict[int, int] = {}
 

@@ -15,11 +15,8 @@ NEW, CLASSIC = "consumer", "classic"
 NO_NEW_GROUPS = f"kafka_protocol={NEW!r} needs Kafka 4.0 or newer, and a broker is older: set it to 'auto'"
 _GENERATION = struct.Struct("=7si")  # how the client's description of its membership begins
 _CLASSIC = {"partition.assignment.strategy": "cooperative-sticky", "session.timeout.ms": "6000"}
-_BROKERS = (
-    "partition.assignment.strategy",
-    "session.timeout.ms",
-    "heartbeat.interval.ms",
-)  # refused by the protocol "consumer"
+# The protocol "consumer" refuses these settings.
+_BROKERS = ("partition.assignment.strategy", "session.timeout.ms", "heartbeat.interval.ms")
 _OURS = {
     "enable.auto.commit": False,
     "enable.auto.offset.store": False,
@@ -48,9 +45,8 @@ def has_joined(consumer: Consumer) -> bool:
     calls no callback for a member that gets no partition."""
     described: Any = consumer.consumer_group_metadata()
     mark, generation = _GENERATION.unpack_from(described)
-    return bool(
-        generation > 0 or mark != b"CGMDv2:"
-    )  # A format that we do not know is no reason for an alarm.
+    # A format that we do not know is no reason for an alarm.
+    return bool(generation > 0 or mark != b"CGMDv2:")
 
 
 def by_partition(records: list[Message]) -> dict[tuple[str, int], list[Message]]:

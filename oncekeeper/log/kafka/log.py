@@ -350,9 +350,8 @@ class KafkaLog:
                 place = (topic, kafka_partition)
                 if at >= self._admin.ends([place])[place]:
                     return []
-                at = max(
-                    at, self._admin.lows([place])[place]
-                )  # deleted tasks are left out; the caller notices it by the first item's base
+                # Deleted tasks are left out; the caller notices it by the first item's base.
+                at = max(at, self._admin.lows([place])[place])
                 continue
             found = items(partition, topic, kafka_partition, records, self.names.queue(topic), self.ring)
             first = found[0].base if found else after

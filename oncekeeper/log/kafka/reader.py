@@ -25,9 +25,8 @@ from oncekeeper.log.kafka.versions import BrokerVersions, telling_versions
 READ_S = 8.0  # how long the broker may give no answer
 _ROUND = 10_000
 _TURN_S = 0.2  # wait in short steps, because Ctrl-C is only noticed between them
-_quiet = logging.Logger(
-    "oncekeeper.kafka.consumer", logging.CRITICAL
-)  # the error callback has all that matters
+# Nothing is logged here, because the error callback gets all that matters.
+_quiet = logging.Logger("oncekeeper.kafka.consumer", logging.CRITICAL)
 PASSING = (KafkaError._TRANSPORT, KafkaError._ALL_BROKERS_DOWN, KafkaError._TIMED_OUT, KafkaError._RESOLVE)
 
 

@@ -153,9 +153,8 @@ class _Reading:
         self._place = topic, kafka_partition
         self._items: list[Item] = []
         self._base = self._stored_ms = 0
-        self._group: list[
-            Message
-        ] = []  # the first message of the present batch; all of its messages if they are keyed
+        # The first message of the present batch; all of its messages if they are keyed.
+        self._group: list[Message] = []
         self._bodies: list[bytes] = []  # the bodies of the present batch if its ids are numbers
         self._bytes = 0  # size of the bodies in the present batch
 

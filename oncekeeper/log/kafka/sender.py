@@ -239,9 +239,8 @@ class Sender:
         fixed = {
             # The brokers decide about a single record, because the topics' limits differ and may be raised.
             "message.max.bytes": str(BUFFERED_KB_MAX * 1024),
-            "batch.size": str(
-                max(1, min(batch_bytes, limit))
-            ),  # the broker's limit for a message is for the whole batch
+            # The broker's limit for a message is for the whole batch.
+            "batch.size": str(max(1, min(batch_bytes, limit))),
             "enable.idempotence": self._settings.acks_all,
             "message.timeout.ms": str(self._timeout_ms),
             "error_cb": self.words.note,

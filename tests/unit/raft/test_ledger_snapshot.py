@@ -54,9 +54,8 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.raise_version(NEWEST)
     driver.do(PutLimit("queue:mail", Limit(running=2)))
     session = driver.join("n3")
-    driver.do(
-        Claim(session, run_of(500, 3), 0, ("queue:mail",), driver.ledger.limits.revision)
-    )  # one must wait
+    # One of them must wait.
+    driver.do(Claim(session, run_of(500, 3), 0, ("queue:mail",), driver.ledger.limits.revision))
     driver.do(PutAccess("ann", "view", bytes(32)))
     driver.do(Cancel(run_of(80, 2), "ann", running=True))
     driver.do(Rule(run_of(300), Verdict.NOT_EXECUTED, "check"))

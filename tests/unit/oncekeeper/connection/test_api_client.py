@@ -19,9 +19,8 @@ def test_a_healthy_node_is_not_skipped_when_another_thread_finds_it_first():
 
     def fail(asked):
         if len(failing.asked) == 1:
-            others.append(
-                ask()
-            )  # while the first request waits here, another one goes on to the healthy node
+            # While the first request waits here, another one goes on to the healthy node.
+            others.append(ask())
         return 503, {"error": "no quorum"}
 
     others = []
