@@ -113,8 +113,9 @@ def _settings(named: Path | None, directory: Path | None) -> Settings:
 
 def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> None:
     from oncekeeper.console.access import Signer
+    from oncekeeper.console.listening import PORTS, serve
     from oncekeeper.console.node_client import NodeClient
-    from oncekeeper.console.server import PORTS, ConsoleServer, serve
+    from oncekeeper.console.server import ConsoleServer
     from oncekeeper.console.sign_in import SignInProvider
 
     # First the port of the console that ran here before, so that its address stays the same.

@@ -29,14 +29,9 @@ from oncekeeper.cli.starting import has_started, print_up, report_running, start
 from oncekeeper.node.__main__ import run
 from oncekeeper.node.cluster.addresses import Address
 from oncekeeper.node.cluster.config import load_config, read_shared
-from oncekeeper.node.cluster.directory import (
-    ClusterDirectory,
-    exists,
-    is_answered,
-    is_this_machine,
-    open_cluster,
-)
+from oncekeeper.node.cluster.directory import ClusterDirectory, exists, open_cluster
 from oncekeeper.node.cluster.files import CertFiles
+from oncekeeper.node.cluster.free_ports import is_answered, is_this_machine
 from oncekeeper.node.cluster.supervisor import refuse_other_user
 
 node_app = Typer()

@@ -16,14 +16,9 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster import backup as backups
 from oncekeeper.node.cluster import recovery
 from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
-from oncekeeper.node.cluster.directory import (
-    ClusterDirectory,
-    exists,
-    is_this_machine,
-    open_cluster,
-    refuse_nodeless,
-)
+from oncekeeper.node.cluster.directory import ClusterDirectory, exists, open_cluster, refuse_nodeless
 from oncekeeper.node.cluster.files import CertFiles, write_atomically
+from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import hold_lock, is_held, signal_holder
 from oncekeeper.node.cluster.restored import note_of
 from oncekeeper.node.cluster.supervisor import drain_s

@@ -1,6 +1,6 @@
-"""Serves the page, and its requests: those that need an answer of the cluster go on to a node.
+"""Serves the page and its requests. Requests that need an answer of the cluster are passed on to a node.
 
-- Who asks must have a session (``access.py``). A person who may only look can send no POST.
+- Every request needs a session (``access.py``). A person who may only look can send no POST.
 - The author of an act is the session's person, whatever the request says.
 - The Host header must be ours, and a browser must say that the request comes from our own page. So no other web
   page can act in the name of a person who is signed in.
@@ -10,14 +10,12 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
 import hashlib
 import html
-import signal
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -30,6 +28,7 @@ from oncekeeper.console.keys import REMOVE, KeyHolders
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on, reply
 from oncekeeper.console.sign_in import LIVES_S, SignInFailed, SignInProvider
+from oncekeeper.console.static_files import STATIC, add_static_routes
 from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.console.webhook import Webhook
@@ -40,8 +39,6 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import is_loopback
 from oncekeeper.text.cutting import cut, quoted
 
-STATIC = Path(__file__).with_name("static")
-KINDS = {".js": "text/javascript", ".css": "text/css", ".woff2": "font/woff2"}
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; connect-src 'self'; "
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -50,7 +47,7 @@ POLICY = (
 FIRST = b"{}"  # in the page: a place for the first answer
 BODY_BYTES_MAX = 1024 * 1024
 SUBMIT_BYTES_MAX = envelope.BODY_BYTES_MAX + envelope.OPTIONS_BYTES_MAX  # people may submit any task again
-ALIVE_S = 15.0  # a silent stream gets a comment so often, so that no proxy closes it
+ALIVE_S = 15.0  # a silent stream gets a comment at this interval, so that no proxy closes it
 RETRY_MS = 2000
 
 BEGIN, FINISH = "/sign-in", "/signed-in"  # the provider must know the second one
@@ -86,12 +83,6 @@ ACTS = (
 )
 """Requests that go on to a node. All others of the nodes' API are not for browsers."""
 FOR_ADMINS = ("/v1/partitions/", ACCESS)
-
-
-class Asset(NamedTuple):
-    kind: str
-    packed: bytes
-    etag: str
 
 
 class Login(msgspec.Struct, forbid_unknown_fields=True):
@@ -153,9 +144,7 @@ class ConsoleServer:
 
     def app(self) -> web.Application:
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._guard])
-        for asset in sorted(STATIC.iterdir()):
-            if asset.suffix in KINDS and asset.name != "index.html":
-                app.router.add_get(f"/{asset.name}", _serve(_load(asset)))
+        add_static_routes(app)
         app.router.add_get("/", self._page)
         if self._provider is not None:
             app.router.add_get(BEGIN, self._begin_sign_in)
@@ -192,7 +181,7 @@ class ConsoleServer:
         self._store.close()
         await self._nodes.close()
 
-    # --- who asks -------------------------------------------------------------------------------------------
+    # --- signing in -----------------------------------------------------------------------------------------
 
     @web.middleware
     async def _guard(
@@ -340,7 +329,7 @@ class ConsoleServer:
         response.enable_compression()
         return response
 
-    # --- what they ask --------------------------------------------------------------------------------------
+    # --- requests about the cluster --------------------------------------------------------------------------
 
     async def _read(self, request: web.Request) -> web.Response:
         return pass_on(await self._nodes.ask("GET", request.rel_url.raw_path_qs))
@@ -434,62 +423,3 @@ def _protect(response: web.StreamResponse) -> None:
     response.headers["Referrer-Policy"] = "no-referrer"
     response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
     response.headers.setdefault("Cache-Control", "no-store")
-
-
-def _load(path: Path) -> Asset:
-    content = path.read_bytes()
-    etag = f'"{hashlib.blake2b(content, digest_size=8).hexdigest()}"'
-    return Asset(KINDS[path.suffix], gzip.compress(content, mtime=0), etag)
-
-
-def _serve(asset: Asset) -> Callable[[web.Request], Awaitable[web.Response]]:
-    # The browser keeps the file, but asks each time whether it is still the same.
-    headers = {"ETag": asset.etag, "Cache-Control": "no-cache"}
-    charset = None if asset.kind == "font/woff2" else "utf-8"
-
-    async def serve(request: web.Request) -> web.Response:
-        if request.headers.get("If-None-Match") == asset.etag:
-            return web.Response(status=304, headers=headers)
-        if "gzip" in request.headers.get("Accept-Encoding", ""):
-            packed = {**headers, "Content-Encoding": "gzip"}
-            return web.Response(body=asset.packed, headers=packed, content_type=asset.kind, charset=charset)
-        return web.Response(
-            body=gzip.decompress(asset.packed), headers=headers, content_type=asset.kind, charset=charset
-        )
-
-    return serve
-
-
-# --- the process --------------------------------------------------------------------------------------------
-
-PORTS = range(8300, 8310)
-STOP_S = 1.0  # open streams have no end of their own
-
-
-async def serve(
-    console: ConsoleServer, host: str, ports: Sequence[int], ready: Callable[[int], None]
-) -> None:
-    """Listens on the first free of these ports, tells it, and serves until SIGTERM or Ctrl-C.
-    Raises OSError if none is free."""
-    runner = web.AppRunner(console.app(), access_log=None, shutdown_timeout=STOP_S)
-    await runner.setup()
-    ending = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, ending.set)
-    try:
-        ready(await _listen(runner, host, ports))
-        await ending.wait()
-    finally:
-        await runner.cleanup()
-
-
-async def _listen(runner: web.AppRunner, host: str, ports: Sequence[int]) -> int:
-    for port in ports:
-        try:
-            await web.TCPSite(runner, host, port).start()
-        except OSError:
-            if port == ports[-1]:
-                raise
-        else:
-            return int(runner.addresses[0][1])
-    raise OSError("no port was named")

@@ -20,8 +20,9 @@ from typing import Any
 
 from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config
-from oncekeeper.node.cluster.directory import is_this_machine, read_secret
+from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.node.cluster.free_ports import is_this_machine
 from oncekeeper.node.cluster.locks import Locked, hold_lock
 from oncekeeper.node.cluster.log_files import rotate_own
 from oncekeeper.node.cluster.spawning import die_with

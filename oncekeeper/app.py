@@ -104,7 +104,7 @@ class Submitter(Generic[P, R]):
                 f'App("{self._app.name}", outbox=engine)'
             )
         body = signature.encode(signature.bind(args, kwargs))
-        from oncekeeper.sql.outbox import LateClient  # imported before, when the application was made
+        from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
 
         # The program may have no access to the cluster, so ask the client only for what needs it.
         key = options.key or uuid.uuid4().hex
@@ -367,6 +367,7 @@ class App:
         self.outbox: DatabaseOutbox | None = None
         if outbox is not None:
             # Not at the top: SQLAlchemy is slow to import, and may not be installed.
+            import oncekeeper.sql.late_client  # noqa: F401 - now, because an upgrade may replace the files later
             from oncekeeper.sql.outbox import DatabaseOutbox
 
             self.outbox = DatabaseOutbox(name, outbox, self.handlers)
@@ -561,7 +562,7 @@ class App:
         except NoCluster:
             if self.outbox is None:
                 raise
-        from oncekeeper.sql.outbox import LateClient  # imported before, when the application was made
+        from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
 
         # The program has only the database. It can name the task in ``after`` all the same.
         return Handle(

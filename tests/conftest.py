@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from oncekeeper.node.cluster.directory import PORTS_VARIABLE, port_range
+from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 from oncekeeper.node.coordinator.slices import TaskSlice
 
 TaskSlice.checks_moves = True

@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import die_with
 
 VERSION = "v2.12.0"

@@ -39,7 +39,7 @@ from oncekeeper.chaos.local_kafka.layout import (
     write_plan,
 )
 from oncekeeper.chaos.local_kafka.probe import NoBroker, alive_brokers
-from oncekeeper.node.cluster.directory import port_is_free
+from oncekeeper.node.cluster.free_ports import port_is_free
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held, lock_holder, signal_holder
 
 HEAP_MB = {1: 256, 3: 192}  # by the number of brokers

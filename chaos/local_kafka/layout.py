@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 
-from oncekeeper.node.cluster.directory import free_ports
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
+from oncekeeper.node.cluster.free_ports import free_ports
 
 FILE = "kafka.json"
 FORMAT = 1

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 
 NONE, REDIS, SYNCING_REDIS, POSTGRES = "none", "Redis", "Redis that syncs each write", "PostgreSQL"
 START_S_MAX = 60.0

@@ -25,8 +25,9 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, check_hosts
 from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, issue
 from oncekeeper.node.cluster.config import NodeConfig, load_config
-from oncekeeper.node.cluster.directory import UNBORN, UNBORN_TEXT, ClusterDirectory, is_answered, keep_members
+from oncekeeper.node.cluster.directory import UNBORN, UNBORN_TEXT, ClusterDirectory, keep_members
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, write_atomically
+from oncekeeper.node.cluster.free_ports import is_answered
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.cluster.roster import members_of
 from oncekeeper.raft.consensus.reduced import keep_only, last_entry

@@ -14,8 +14,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from datetime import datetime
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import sqlalchemy as sa
@@ -23,8 +22,8 @@ from sqlalchemy import event, orm
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId
-from oncekeeper.errors import InvalidTask, KeyConflict, ResultLost, UnknownTask
+from oncekeeper.dedup.ids import NO_IDS, Ids
+from oncekeeper.errors import InvalidTask
 from oncekeeper.host.systems import try_lock, unlock
 from oncekeeper.sql.engines import (
     check_dialect,
@@ -45,7 +44,6 @@ if TYPE_CHECKING:
 
     from oncekeeper.client import Client
     from oncekeeper.handlers import Handler
-    from oncekeeper.message.times import Delay
 
 T = TypeVar("T")
 
@@ -59,8 +57,6 @@ AGAIN_S = 1.0  # after an error
 SILENT_S = 120.0
 """PostgreSQL ends the transaction of a worker that is suspended for so long. It would keep its rows from the other
 workers, and hold up VACUUM in the whole database. A worker that only waits for the task log gives up earlier."""
-# How long a handle waits until the cluster knows the task, which may never have been committed.
-KNOWN_S_MAX = 10.0
 OLD_SIZE_REFUSAL = " bytes, the most is 262144: pass a reference instead"
 """Workers of release 0.1.0 refuse large rows with these words, also during an upgrade. Ours move them."""
 WHICH = {
@@ -395,102 +391,6 @@ class DatabaseOutbox:
             with ThreadPoolExecutor(1) as thread:  # this one may have an event loop already
                 return thread.submit(lambda: asyncio.run(greenlet_spawn(apart))).result()
         return apart() if is_apart else rows_of(self._engine)
-
-
-class LateClient:
-    """The client of a task that the cluster may not know yet, because its row has not been moved.
-
-    ``refusal``: as ``DatabaseOutbox.refusal``. ``has_key``: whether another task may have the same key. The
-    cluster's answers are about that other task then, because it has the same id."""
-
-    def __init__(
-        self,
-        client: Callable[[], Client],
-        refusal: Callable[[], str | None] = lambda: None,
-        has_key: bool = False,
-    ) -> None:
-        self._client = client
-        self._refusal = refusal
-        self._has_key = has_key
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client(), name)
-
-    def task(self, task_id: TaskId) -> dict[str, Any]:
-        return self._when_moved(lambda: self._client().task(task_id))
-
-    def why(self, task_id: TaskId) -> dict[str, Any]:
-        return self._when_moved(lambda: self._client().why(task_id))
-
-    def cancel(self, task_id: TaskId, running: bool = False) -> str:
-        return self._when_moved(lambda: self._client().cancel(task_id, running))
-
-    def retry(self, task_id: TaskId) -> str:
-        return self._when_moved(lambda: self._client().retry(task_id))
-
-    def reschedule(
-        self, task_id: TaskId, *, delay: Delay | None = None, due: datetime | str | None = None
-    ) -> datetime:
-        return self._when_moved(lambda: self._client().reschedule(task_id, delay=delay, due=due))
-
-    def _when_moved(self, ask: Callable[[], T]) -> T:
-        """A task with a key is looked for in the table first. Otherwise a cancel could hit the other task."""
-        self._client()  # the cluster in memory takes the rows only now
-        if not self._has_key:
-            with suppress(UnknownTask):
-                return ask()
-        self._wait_for_row()
-        return ask()
-
-    def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
-        until = time.monotonic() + KNOWN_S_MAX
-        while True:
-            try:
-                found = self._client().result(task_id, timeout_s)
-            except UnknownTask:
-                if time.monotonic() > until:
-                    raise
-            except ResultLost:
-                self._check_row()
-                raise
-            else:
-                self._check_row()
-                return found
-            time.sleep(LOOK_S)
-
-    async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
-        until = time.monotonic() + KNOWN_S_MAX
-        while True:
-            try:
-                found = await self._client().result_async(task_id, timeout_s)
-            except UnknownTask:
-                if time.monotonic() > until:
-                    raise
-            except ResultLost:
-                await self._check_row_async()
-                raise
-            else:
-                await self._check_row_async()
-                return found
-            await asyncio.sleep(LOOK_S)
-
-    def _check_row(self) -> None:
-        if self._has_key:
-            self._wait_for_row()
-
-    def _wait_for_row(self) -> None:
-        """Raises KeyConflict if the row was refused. Waits a little for the nodes to take it."""
-        until = time.monotonic() + KNOWN_S_MAX
-        while (reason := self._refusal()) is not None:
-            if reason:
-                raise KeyConflict(f"this task was refused from the outbox, and does not run: {reason}")
-            if time.monotonic() > until:
-                return
-            time.sleep(LOOK_S)
-
-    async def _check_row_async(self) -> None:
-        if self._has_key:
-            await asyncio.to_thread(self._check_row)
 
 
 @contextmanager

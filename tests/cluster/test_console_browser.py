@@ -18,7 +18,7 @@ import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import lock_holder
 from tests.contract.test_console import ANSWERS, STATUS, TOKEN
 from tests.support.cli_server import Asked, FakeNode, serving

@@ -20,7 +20,7 @@ import sqlalchemy as sa
 from aiosmtpd.controller import Controller
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.cli_shop import oncekeeper
 from tests.support.docs import DOCS
 from tests.support.postgres import running_postgres

@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.cluster.directory import PORTS_VARIABLE
+from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = """

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from oncekeeper.node.cluster.directory import PORTS_VARIABLE
+from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[2]
 NOT_COPIED = shutil.ignore_patterns(

@@ -12,7 +12,8 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.errors import OncekeeperError
-from oncekeeper.node.cluster.directory import free_ports, read_secret
+from oncekeeper.node.cluster.directory import read_secret
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import child_environment
 
 APP = """

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.postgres import running_postgres

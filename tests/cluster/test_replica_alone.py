@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.raft.replica import (
     PAYLOAD_BYTES_MAX,
     Applied,

@@ -16,8 +16,9 @@ from oncekeeper.log.plugins import ring_of, source_of
 from oncekeeper.node.cluster import certs, joining
 from oncekeeper.node.cluster.addresses import Address, ConfigError
 from oncekeeper.node.cluster.config import load_config
-from oncekeeper.node.cluster.directory import ClusterDirectory, create, free_ports, read_secret
+from oncekeeper.node.cluster.directory import ClusterDirectory, create, read_secret
 from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.joining import Invitations, Token, join, never_joined
 from oncekeeper.node.cluster.tls import load_tls
 from tests.support.key_files import ONE, write_keys

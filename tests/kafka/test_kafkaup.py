@@ -23,7 +23,7 @@ from oncekeeper.chaos.local_kafka.fetch import (
     find_java,
 )
 from oncekeeper.chaos.local_kafka.layout import FILE, KafkaError
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.ctrl_c import listen_to_ctrl_c

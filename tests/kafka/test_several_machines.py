@@ -17,7 +17,8 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
-from oncekeeper.node.cluster.directory import free_ports, open_cluster
+from oncekeeper.node.cluster.directory import open_cluster
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import signal_holder
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper

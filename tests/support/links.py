@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from oncekeeper.chaos.harness.waiting import eventually_async
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.raft.messages import Message
 from oncekeeper.raft.transport.transport import LinkTimings, Transport
 

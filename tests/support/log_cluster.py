@@ -11,7 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.log.embedded.log import open_log
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.cli_server import Asked, start_server
 
 SECRET = bytes(range(32))

@@ -17,7 +17,7 @@ import pytest
 
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.releases import ROOT, Installation, build_wheel
 
 APP = """

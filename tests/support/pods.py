@@ -16,7 +16,7 @@ from typing import Any
 import yaml
 
 from oncekeeper.node.cluster.containers import write_files
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import child_environment
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"

@@ -30,7 +30,7 @@ from sqlalchemy import event
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.log.postgresql.urls import split_schema
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 FAST = "-c fsync=off -c full_page_writes=off -c max_prepared_transactions=4 -c shared_buffers=16MB"

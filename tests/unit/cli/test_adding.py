@@ -8,11 +8,11 @@ from typing import Any, cast
 import msgspec
 import pytest
 
+from oncekeeper.cli import machines
 from oncekeeper.cli.api import Api
 from oncekeeper.cli.machines import invite
 from oncekeeper.cli.members import add_to_list
 from oncekeeper.cli.output import CliError
-from oncekeeper.node.cluster import directory
 from oncekeeper.node.cluster.addresses import Address, ConfigError
 from oncekeeper.node.cluster.directory import ClusterDirectory, create
 from oncekeeper.node.cluster.joining import never_joined
@@ -97,7 +97,7 @@ def test_an_interrupted_command_that_is_repeated_goes_on_with_the_same_node(
 def test_no_other_machine_is_invited_in_place_of_a_node_that_runs(
     machine: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory, "is_answered", lambda address: True)
+    monkeypatch.setattr(machines, "is_answered", lambda address: True)
     with pytest.raises(CliError, match=r"node=n2 runs at 10\.0\.0\.2:8001\. .* first stop it there"):
         invite(["n2"], str(machine.dir))
     with pytest.raises(CliError, match="every node has joined"):

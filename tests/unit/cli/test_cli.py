@@ -11,7 +11,8 @@ import pytest
 
 from oncekeeper.cli.program import COMMANDS, run
 from oncekeeper.connection.discovery import http_token
-from oncekeeper.node.cluster.directory import create, free_ports, read_secret
+from oncekeeper.node.cluster.directory import create, read_secret
+from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.cli_server import serving
 
 COUNTS = {"waiting": 0, "delayed": 0, "running": 0, "suspect": 1, "executed": 1234, "dead": 0, "cancelled": 0}

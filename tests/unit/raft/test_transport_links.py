@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually_async
-from oncekeeper.node.cluster.directory import free_ports
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.raft.messages import (
     AppendReply,
     Challenge,

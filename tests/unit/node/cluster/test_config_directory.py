@@ -13,12 +13,12 @@ from oncekeeper.node.cluster.config import ConfigError, load_config
 from oncekeeper.node.cluster.directory import (
     change_shared,
     create,
-    free_ports,
     open_cluster,
     read_secret,
     refuse_taken_ports,
 )
 from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held, lock_holder, signal_holder
 
 
