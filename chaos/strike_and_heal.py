@@ -55,6 +55,7 @@ class Faults:
 
     @contextmanager
     def standing(self, fault: Fault) -> Iterator[int]:
+        """Lets the fault last for a block. Yields the time of the strike."""
         try:
             yield self.strike(fault)
         finally:
@@ -67,8 +68,8 @@ class Faults:
         for fault in reversed(self._standing[:]):
             try:
                 self.heal(fault)
-            except Exception:  # noqa: BLE001  # told, and the rest goes on
-                # Go on with the other healers. The nodes with this fault are about to be stopped anyway.
+            except Exception:  # noqa: BLE001 - it is logged, and the other healers run
+                # The nodes with this fault are about to be stopped anyway.
                 _log.exception("%s could not be healed", fault.name)
 
 

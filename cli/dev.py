@@ -37,7 +37,7 @@ from oncekeeper.node.cluster.spawning import spawn_node
 MARK = "made-by-dev"  # the file in a data directory that `dev` may delete
 NODE = "n1"
 START_S_MAX = 300.0
-DRAIN_MS_MAX = 5_000  # a change waits so long for running tasks
+DRAIN_MS_MAX = 5_000  # a change waits this long for running tasks
 QUICK_S = 1.0  # a wait that is longer is explained
 LOOK_AT_CODE_S = 0.2
 LOOK_SHARE_MAX = 0.03  # of our time

@@ -32,7 +32,7 @@ keys_app = Typer(no_args_is_help=True)
 KeyArgument = Annotated[str, Argument(metavar="KEY", help="Its id, as `oncekeeper keys list` shows it.")]
 
 UNUSED_S = 4.0
-"""So long after a change of the file, no program of this machine encrypts with a former key any more
+"""The time after a change of the file until no program of this machine encrypts with a former key
 (oncekeeper/encryption/aes_gcm.py)."""
 
 

@@ -32,7 +32,7 @@ POLL_S = 0.05
 ELSEWHERE_S = 15.0
 """How long commands wait for nodes of other machines. Those may be started much later."""
 DOWN_S = 2 * BACKOFF_S_MAX
-"""If a node is down for so long, its supervisor does not start it again."""
+"""If a node is down for this long, its supervisor does not start it again."""
 SUPERVISOR_END_S = 3.0
 RETURN_S = 60.0
 """How long a restart waits for a node of another machine whose vote is needed."""

@@ -33,10 +33,10 @@ from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.text.cutting import quoted
 
-LIVES_S = 600  # so long a person may take at the provider
+LIVES_S = 600  # how long a person may take at the provider
 ASK_S = 10.0
 ANSWER_BYTES_MAX = 1 << 20
-METADATA_S = 600  # so long what the provider says about itself is kept
+METADATA_S = 600  # how long the provider's metadata are kept
 CLOCKS_DIFFER_S = 60
 NAME_CHARS_MAX = 100
 REASON_CHARS_MAX = 300

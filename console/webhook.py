@@ -21,10 +21,10 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.operations.needs import Need, can_be_gone, name_of
 
 HOLD_MS = 10_000
-"""So long something must be there, or be gone, before it is told. A node that restarts wakes nobody."""
+"""How long a need must last, or be gone, before the webhook is told. So a node that restarts wakes nobody."""
 SEND_S = 10.0
 RETRY_S = 10.0
-RETRY_S_MAX = 60.0  # so much later people may hear of a trouble after a long outage of the receiver
+RETRY_S_MAX = 60.0  # the longest pause between two tries, when the receiver has been away for long
 PLAIN = str.maketrans({"<": "\u2039", ">": "\u203a", "@": "\uff20", "[": "\uff3b", "]": "\uff3d"})
 """In chat programs these characters make links and mentions: <!channel>, @everyone, [text](address). The text of an
 error, which may come from strangers, must do neither. Their replacements look alike, and mean nothing."""

@@ -38,7 +38,7 @@ class HttpSession:
     ) -> tuple[int, bytes]:
         """Returns status and content of the answer. Raises RequestFailed.
 
-        ``tls`` checks the node's certificate; None for plain HTTP. ``body`` is JSON. ``token``: another than ours.
+        ``tls`` checks the node's certificate; None for plain HTTP. ``body`` is JSON. ``token`` replaces our own.
         """
         if self._session is None:
             # trust_env stays off: a proxy of the environment must never see the token.

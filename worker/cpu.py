@@ -148,7 +148,7 @@ class Tally:
 
 @contextmanager
 def memory_bound(memory_bytes: int) -> Iterator[None]:
-    """Lets this process allocate only so much more than it has now. Beyond that, handlers get a MemoryError,
+    """Lets this process allocate only this much more than it has now. Beyond that, handlers get a MemoryError,
     which leaves their task in doubt. Only Linux has such a bound."""
     if not IS_LINUX:
         yield

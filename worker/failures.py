@@ -30,7 +30,7 @@ from oncekeeper.worker.messages import ERROR_CHARS_MAX, TRACE_CHARS_MAX, Ended
 from oncekeeper.worker.work_journal import State
 
 TRACE_FRAMES = 6
-_TOLD_CHARS = 300  # so much of an error's line is in a task's story
+_TOLD_CHARS = 300  # how much of an error's line is in a task's story
 _REMARK = "_oncekeeper_remark"
 _OURS = (os.path.dirname(__file__), handlers.__file__)
 _NO_THREAD = "can't start new thread"  # the text of CPython's RuntimeError

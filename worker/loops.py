@@ -29,9 +29,8 @@ def loop_of_thread() -> asyncio.AbstractEventLoop | None:
 def run_to_end(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
     """Runs the loop until ``awaitable`` has ended, also if it stops the loop, or a subtask calls ``sys.exit()``."""
     future = asyncio.ensure_future(awaitable, loop=loop)
-    is_waiting = (
-        True  # after a SystemExit the callback comes in a later run of the loop, and must not stop that
-    )
+    # After a SystemExit the callback comes in a later run of the loop, and must not stop that.
+    is_waiting = True
     future.add_done_callback(lambda _: loop.stop() if is_waiting else None)
     while not future.done():
         try:

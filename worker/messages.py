@@ -99,7 +99,7 @@ class RecentMean:
         self._tasks = self._total = 0.0
 
     def add(self, tasks: int, total: float) -> float:
-        """Adds a report of so many tasks, and returns the mean."""
+        """Adds a report of this many tasks, and returns the mean."""
         self._tasks = self.KEPT * self._tasks + tasks
         self._total = self.KEPT * self._total + total
         return self._total / self._tasks
@@ -196,7 +196,7 @@ class Report(msgspec.Struct, frozen=True):
     ended_ms: Count  # epoch, of the last
     busy_us: Count  # time spent in the handler, summed; 0: unknown (the worker died)
     pid: int
-    sampled: Count = 0  # for so many of the handler's last tasks, not always those of this report,
+    sampled: Count = 0  # for this many of the handler's last tasks, not always those of this report,
     computed_us: Count = 0  # this is the processor time that they needed together
     memory_bytes: Annotated[int, Meta(ge=-1, le=2**47)] = -1
     """How much one task of the handler needed; -1: not measured."""

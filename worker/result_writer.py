@@ -16,7 +16,7 @@ from oncekeeper.log.port import ResultLog, TaskLog, TaskResult, TooLarge, Unknow
 AGAIN_S = 0.2
 DROPPED = "the result was dropped"  # the notes of workers say so, too
 GAP_S = 0.004
-"""A busy worker leaves so much time between two small writes. Each write keeps submits out of an embedded log."""
+"""A busy worker leaves this much time between two small writes. Each write keeps submits out of an embedded log."""
 SMALL_WRITE = 64  # results
 
 _log = logging.getLogger("oncekeeper.client")

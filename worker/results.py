@@ -37,7 +37,7 @@ from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
-EXTEND_S = 60.0  # after an outage, a handler has so much time left at least
+EXTEND_S = 60.0  # after an outage, a handler has this much time left at least
 
 
 class KeptResults:

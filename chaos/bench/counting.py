@@ -32,7 +32,7 @@ def starts_so_far() -> int:
 
 
 def wait_for_starts(count: int, seconds: float) -> None:
-    """Waits until so many tasks have started since the cluster was made."""
+    """Waits until this many tasks have started since the cluster was made."""
     eventually(f"{count} tasks have started", lambda: starts_so_far() >= count, seconds, pause_s=0.002)
 
 

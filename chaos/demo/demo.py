@@ -61,7 +61,7 @@ from oncekeeper.node.history.model import EventKind
 APP = "oncekeeper.examples.shop:app"
 NODES = 3
 SUBMIT_TASKS = 2_000
-RECEIPT_EACH = 100  # every so many orders
+RECEIPT_EACH = 100  # one receipt for this many orders
 LOOK_S = 0.02
 STATUS_S = 0.3  # between two questions for the status, each of which makes work for all nodes
 FAILOVER_LOOK_S = 0.005
@@ -69,7 +69,7 @@ FAILOVER_S_MAX = 30.0
 SPARE_ORDERS, SPARE_S = 12, 0.5
 """The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
 for each partition. While nothing is settled under the next leader, one of them is submitted after each pause."""
-# If there is no progress for so long, something is wrong. There is no limit for the whole demo, because that
+# If there is no progress for this long, something is wrong. There is no limit for the whole demo, because that
 # depends on the machine.
 STALL_S_MAX = 30.0
 # Longer on Kafka, because a killed broker must restart, or notice that a node is gone (by default in 45 s).

@@ -37,7 +37,8 @@ def positions_never_go_back(history: History) -> list[str]:
 
 
 def executed_ids_outlive_what_could_bring_them_back(history: History) -> list[str]:
-    """8: dedup retention ≥ log retention + longest delay + retries."""
+    """8: the ledger remembers an executed id for at least the log's retention, the longest delay and all
+    retries."""
     kept = history.kept
     if kept is None or kept.dedup_ms == 0:
         return []

@@ -64,12 +64,10 @@ class TaskLife:
     """The number of the present or last attempt. For a new or waiting task, that of the next one."""
     fences: list[int] = field(default_factory=list)
     standings: list[Standing] = field(default_factory=list)
-    reruns: int = (
-        0  # how often it was allowed to run again, after an attempt that failed or may have taken effect
-    )
-    rulings: int = (
-        0  # how many of these reruns a check, a policy or a person allowed, and not a worker's report
-    )
+    # How often it was allowed to run again, after an attempt that failed or may have taken effect.
+    reruns: int = 0
+    # How many of these reruns a check, a policy or a person allowed, and not a worker's report.
+    rulings: int = 0
     revivals: int = 0
     by: str = ""  # what closed the task, if a ruling did
     suspected_at: int = 0

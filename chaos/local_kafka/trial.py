@@ -25,7 +25,7 @@ from oncekeeper.node.cluster.settings import check_log as check_place
 
 EMBEDDED, KAFKA = "embedded", "kafka"
 ANSWER_S = 30.0
-GONE_S = 3.0  # if the broker does not answer for so long, its topics are not deleted
+GONE_S = 3.0  # if the broker does not answer for this long, its topics are not deleted
 
 
 @dataclass(frozen=True, slots=True)

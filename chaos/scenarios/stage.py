@@ -64,7 +64,7 @@ class Stage:
         return self.nodes.sink.size()
 
     def flow(self, tasks: int = 40, seconds: float = PROGRESS_S) -> None:
-        """Waits until so many more tasks have started and taken effect."""
+        """Waits until this many more tasks have started and taken effect."""
         before = self.effects()
         wanted = before + 2 * tasks * RECORD.size
         eventually(f"{tasks} more tasks take effect", lambda: self.effects() >= wanted, seconds, 0.03)

@@ -52,7 +52,7 @@ from oncekeeper.raft.ledger.state import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
 
 HEALED_S = 40.0
-"""All tasks must have ended so long after the last fault was healed."""
+"""All tasks must have ended this long after the last fault was healed."""
 LOOK_S = 0.1
 COLLECT_EVERY = 8
 STEPS_MAX = 200_000

@@ -25,8 +25,8 @@ from typing import Any
 
 from oncekeeper.app import Submitter
 from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
-from oncekeeper.chaos.testing.effects import Oracle, OracleError, oracle_of
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
+from oncekeeper.chaos.testing.oracles import Oracle, OracleError, oracle_of
 from oncekeeper.chaos.testing.report import ONCE, CrashReport, Finding, lie_about
 from oncekeeper.chaos.testing.steps import END, START, OwnCode, Place, Walk, some_of
 from oncekeeper.chaos.testing.submits import (

@@ -22,7 +22,7 @@ from oncekeeper.node.coordinator.slices import LineName, TaskSlice
 
 LIGHT_BYTES = 1024
 PIECES_PER_MS = 100
-"""After a count, the next one waits a millisecond for so many pieces. So counting takes little of the time."""
+"""After a count, the next one waits a millisecond for this many pieces. So counting takes little of the time."""
 
 
 def weight_of(batch: TaskBatch) -> int:

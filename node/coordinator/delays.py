@@ -65,7 +65,7 @@ DEFER_ROWS_MAX = 2_048
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
 RELOAD_ROWS = 4_000
-"""Reloading pauses when so many rows were dropped: a node may have hundreds of partitions."""
+"""Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
 _MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
 _Kept = tuple[TaskSlice, int]

@@ -37,7 +37,7 @@ from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_k
 from oncekeeper.raft.ledger.commands import Effects, Outcome, Resolved, Result, Settle
 
 HERE_MS = 2_000
-"""So long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""
+"""How long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""
 HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000

@@ -215,7 +215,7 @@ class Lane:
         return sum(count for count in others if count > 0)
 
     def claimed(self, queue: str, handler: str, count: int) -> None:
-        """This node has claimed so many tasks. ``count`` is negative if they have left the workers."""
+        """This node has claimed this many tasks. ``count`` is negative if they have left the workers."""
         flow = self.handler(handler)
         flow.outstanding += count
         for by_queue in (flow.by_queue, self.by_queue):

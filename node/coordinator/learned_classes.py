@@ -29,7 +29,7 @@ SHORT_US = 50_000
 CPU_US = 20_000
 IO_US = 10_000
 AVERAGED_TASKS = 100
-"""The average is over about so many of the last tasks. One task of 10 s among a hundred makes a handler long."""
+"""The average is over about this many of the last tasks. One task of 10 s among a hundred makes a handler long."""
 SURE_TASKS = 5
 """Fewer tasks than this say nothing."""
 AGAIN_MS = 10_000
@@ -100,7 +100,7 @@ class LearnedClasses:
         self.times(handler).computed.add(count, computed_us)
 
     def grew(self, handler: str, memory_bytes: int) -> None:
-        """A task of the handler needed so much memory."""
+        """A task of the handler needed this much memory."""
         times = self.times(handler)
         times.memory_bytes = max(times.memory_bytes, memory_bytes)
 

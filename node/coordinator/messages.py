@@ -38,7 +38,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     work_ms: int = 20  # running time of one Work
     work_tasks_max: int = 1_024
     proposals_max: int = 2
-    # In economy, settlements wait for the next claim until so long after the last one. A busy node claims about
+    # In economy, settlements wait for the next claim until this long after the last one. A busy node claims about
     # every WAIT_MS_MAX of node/effects/wake_pacer.py.
     next_claim_ms: int = 40
     ready_max: int = 65_536  # tasks read and not claimed; beyond, reading pauses

@@ -62,7 +62,7 @@ ANSWER_S = 9.0  # a little more than connecting and reading may take
 WRITE_MS = 120_000
 LOCK_MS = 5000
 SILENT_S = 30.0
-"""A transaction is ended if its client says nothing for so long. It would hold up other nodes, and VACUUM in the
+"""A transaction is ended if its client says nothing for this long. It would hold up other nodes, and VACUUM in the
 whole database."""
 ERRORS_PAGE = 1000
 _READERS_MAX = 4

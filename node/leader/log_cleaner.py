@@ -22,7 +22,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 TURN_MS: Final = 30_000
 RISKS_TURNS: Final = 10
-"""While there are no risks, they are looked for once in so many turns."""
+"""While there are no risks, they are looked for once in this many turns."""
 NOTE: Final = "log upkeep"
 
 

@@ -30,7 +30,7 @@ from oncekeeper.raft.ledger.commands import Outcome
 
 ROWS = 4_096
 AWAITED = 500
-"""One look reads so many rows at most, which wait for so many tasks at most."""
+"""One look reads this many rows at most, which wait for this many tasks at most."""
 KNOWN_MAX = 100_000
 SCANNED = 50_000
 """Kafka finds a task by reading all that wait. So many may be read for each look, on average."""

@@ -12,7 +12,7 @@ from oncekeeper.node.api import LocalStatus, NodeApi
 
 LOW_SHARE = 0.05
 LOW_BYTES = 10 << 30
-"""A disk is almost full if less than this share and less than so many bytes are free."""
+"""A disk is almost full if less than this share and less than this many bytes are free."""
 
 
 async def disks(node: NodeApi) -> dict[str, tuple[int, int]]:

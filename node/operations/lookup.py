@@ -37,7 +37,7 @@ RESULT_PAUSES_MS = (50, 50, 100, 200, 400, 600, 600)
 LEDGER_LAG_MS = 2000
 """The ledger's clock moves in steps, so it is always a little behind."""
 CHAIN_MAX = 20
-"""So many tasks of a chain are followed. Each costs a look into the log."""
+"""How many tasks of a chain are followed. Each costs a look into the log."""
 
 DATABASE = "PostgreSQL"
 """How answers name the history database among the nodes that did not answer."""

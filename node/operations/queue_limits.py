@@ -1,7 +1,7 @@
-"""Changes the limits and the share of a queue by hand, for the whole cluster and lastingly.
+"""Lets a person change the limits and the share of a queue, for the whole cluster.
 
 What a person has set stays until a person changes it, whatever the application's code declares. ``as_declared``
-gives the queue back to the code.
+makes the declared limits count again.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from oncekeeper.raft.ledger.commands import PutLimit
 from oncekeeper.raft.ledger.limits import Limit
 
 NONE = "none"
-"""Removes a limit. An option that is not given leaves it as it is."""
+"""As the value of ``rate`` or ``concurrency``, it removes that limit."""
 
 
 class WantedLimit(msgspec.Struct, frozen=True):
+    """What a person wants to change. None leaves a value as it is."""
+
     rate: str | None = None
     concurrency: int | str | None = None
     weight: int | None = None
@@ -29,7 +31,8 @@ class WantedLimit(msgspec.Struct, frozen=True):
 
 
 def known_queues(node: NodeApi) -> set[str]:
-    """The queues that the application or a person has named. Tasks may be submitted to any other name, too."""
+    """Returns the queues that the application or a person has named. Tasks may be submitted to any other name,
+    too."""
     limits = (scope.partition(":") for scope in node.ledger.limits.by_scope)
     return {
         "default",

@@ -65,7 +65,7 @@ PROPOSE_MS = 5_000
 TELL_S = 14.0  # above a session's timeout
 TELL_PAUSE_S = 0.1
 ASK_PEER_MS = 1_500
-ANSWER_PEER_MS = 300  # so much of ASK_PEER_MS is for the way to the other node and back
+ANSWER_PEER_MS = 300  # this part of ASK_PEER_MS is for the way to the other node and back
 MAY_BE = "it may or may not be rescheduled; ask again, it is safe"
 
 

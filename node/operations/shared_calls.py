@@ -16,7 +16,7 @@ A = TypeVar("A")
 
 SHARED_MAX = 256  # requests in one call
 COMPANY_S = 0.002  # how long a request waits for others
-OVERDUE_S = 0.1  # a call that takes longer holds up the next one no more
+OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 
 class SharedCalls(Generic[Q, A]):
@@ -26,13 +26,13 @@ class SharedCalls(Generic[Q, A]):
     def __init__(self, call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]]) -> None:
         self._call = call
         self._waiting: list[tuple[Q, asyncio.Future[A]]] = []
-        self._expected = 1
+        self._expected = 1  # how many requests the next call waits for
         self._calls: set[asyncio.Task[None]] = set()  # asyncio keeps no reference to them
         self._running: asyncio.Task[None] | None = None  # the call that holds up the next one
         self._timer: asyncio.Handle | None = None  # begins the next call
 
     async def ask(self, question: Q) -> A:
-        """If the caller is cancelled, its question is asked nevertheless."""
+        """Returns the answer. If the caller is cancelled, its question is asked nevertheless."""
         answer: asyncio.Future[A] = asyncio.get_running_loop().create_future()
         self._waiting.append((question, answer))
         if len(self._waiting) == 1 or (len(self._waiting) == self._expected and self._running is None):
@@ -40,6 +40,7 @@ class SharedCalls(Generic[Q, A]):
         return await answer
 
     def _plan(self) -> None:
+        """Decides when the next call begins."""
         if self._timer is not None:
             self._timer.cancel()
         loop = asyncio.get_running_loop()

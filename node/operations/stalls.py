@@ -50,7 +50,7 @@ OUTBOX_S = 5.0
 DUE_ROWS = 100
 BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
-"""With so many tasks in memory, a node may read no more until they have run."""
+"""With this many tasks in memory, a node may read no more until they have run."""
 
 _ENDS_BY_ITSELF = frozenset(
     {SliceState.TIMED, SliceState.HELD, SliceState.IN_DOUBT, SliceState.BLOCKED, SliceState.PASSED}

@@ -94,7 +94,7 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     unserved_queues: list[str]
     """Their tasks wait, because every live node was told to serve other queues."""
     outbox: int | None
-    """So many tasks at least are still in an outbox; null if it cannot be read. Busy nodes do not look."""
+    """At least this many tasks are still in an outbox; null if it cannot be read. Busy nodes do not look."""
     stuck: list[Stall]
     """The tasks that will not move without a person, by cause."""
 

@@ -22,7 +22,7 @@ class KeptDoubts:
     def __init__(self) -> None:
         self.dropped = False  # whether there was no room for some records
         self._kept: list[tuple[int, Record]] = []  # with their fences
-        self._kept_max = DOUBTS_KEPT  # with so many records, look which of them are not needed any more
+        self._kept_max = DOUBTS_KEPT  # with this many records, look which of them are not needed any more
 
     def keep(self, handed: Handed, part: Part) -> None:
         ids = handed.work.ids.part(part.at, part.count)

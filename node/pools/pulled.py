@@ -181,7 +181,7 @@ class PulledTasks:
         return late
 
     def extend(self, fence: int, task_id: TaskId, ms: int) -> bool:
-        """Lets a task run for so long from now, if its time ends earlier. Returns False if no program has it."""
+        """Lets a task run for this long from now, if its time ends earlier. Returns False if no program has it."""
         task = self._out.get((fence, task_id))
         if task is not None and task.until_ns:
             task.until_ns = max(task.until_ns, _now_ns() + ms * 1_000_000)

@@ -103,7 +103,7 @@ def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[
     loads = dict.fromkeys(sorted(nodes), 0)
     if not loads:
         return {}
-    share, larger = divmod(partitions, len(loads))  # so many nodes own one more than the share
+    share, larger = divmod(partitions, len(loads))  # ``larger`` nodes own one more than the share
     if not even:
         share, larger = share + bool(larger), 0
     chosen = {}

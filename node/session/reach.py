@@ -22,7 +22,7 @@ from oncekeeper.node.session.generation import GenerationGuard
 
 PACE_MS: Final = 1_000
 BUSY_CLAIMS: Final = 10
-"""A line is busy if this node got so many claims of it in PACE_MS."""
+"""A line is busy if this node got this many claims of it in PACE_MS."""
 OFFSETS_A_TASK_MAX: Final = 64
 """Tasks of other lines lie between those of a line. But a jump over very many says nothing of its pace."""
 
@@ -146,7 +146,7 @@ def _spans(pieces: Iterable[TaskSlice], bases: Mapping[int, int]) -> dict[str, _
 
 
 def _has(reach: Reach, line: str, span: _Span, offsets: int, ms: int) -> bool:
-    """Whether the reach covers the tasks, and so many offsets and milliseconds more."""
+    """Whether the reach covers the tasks, and this many offsets and milliseconds more."""
     needed: Sequence[tuple[int, float, int]] = [
         *((at, end + offsets, span.newest_ms + ms) for at, end in span.ends.items()),
         *([(0, float("inf"), span.moved_ms - 1)] if span.moved_ms else []),

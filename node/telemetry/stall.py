@@ -14,7 +14,7 @@ class Stall(msgspec.Struct, frozen=True):
     """Tasks that are stuck for one cause."""
 
     cause: str  # one of CAUSES
-    tasks: int  # so many at least; 0: not known
+    tasks: int  # a lower bound; 0: not known
     handlers: tuple[str, ...] = ()
     queues: tuple[str, ...] = ()  # in which they could start
     task: str = ""  # the id of one of them

@@ -25,11 +25,11 @@ from oncekeeper.delivery.log_handle import LogHandle
 from oncekeeper.node.writer.rounds import Request, serve_round
 
 IDLE_S: Final = 30.0
-"""After so long without a request the process ends, and gives its memory back."""
+"""After this long without a request the process ends, and gives its memory back."""
 COMPANY_S: Final = 0.05
 """Programs have company if another one has sent a request within this time."""
 WAKE_S: Final = 0.002
-"""Nodes are woken at most so often."""
+"""Nodes are woken at most this often."""
 GATHER_S_MAX: Final = 0.001
 ROUND_REQUESTS_MAX: Final = 256
 _STOPS: Final = {signal.SIGTERM}

@@ -28,11 +28,10 @@ if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
 _WAIT_S = 20.0  # how long a node may wait for the result before it answers
-_UNREACHABLE_S = (
-    10.0  # how long ``result`` tries to reach a cluster that does not answer, as during an election
-)
+# How long ``result`` tries to reach a cluster that does not answer, as during an election.
+_UNREACHABLE_S = 10.0
 _PAUSE_S = 0.1
-_QUIET_S = 10.0  # a handler may wait so long for another task without a warning
+_QUIET_S = 10.0  # a handler may wait this long for another task without a warning
 _ASKING_THREADS = 8  # shared by all calls of ``result_async``
 _RESCHEDULE_S = 20.0  # the cluster may first have to wait until the lease of a silent node is over
 _STOP_S = 10.0  # a node waits for the end of the task, and may have to ask another node

@@ -161,9 +161,9 @@ class Wrappers(NamedTuple):
     """What the decorators of a function expect of a call. They hide behind the function's own signature."""
 
     required: int
-    """So many arguments are passed by position, also if they are defaults."""
+    """How many arguments are always passed by position, also if they are defaults."""
     least: int
-    """So many are passed by position if they were given: a wrapper has other names for them, or reads only args."""
+    """How many are passed by position if given: a wrapper has other names for them, or reads only args."""
     most: int
     """The outermost wrapper takes no more by position."""
     prefers_names: bool

@@ -44,7 +44,7 @@ BUSY_COMMITS: Final = 50
 """With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
 made so many commits in one second."""
 IDLE_S: Final = 2.0
-_LOOK_S: Final = 1.0  # a thread in the line looks so often whether it is in a forked child
+_LOOK_S: Final = 1.0  # a thread in the line looks this often whether it is in a forked child
 
 
 class _Waiting:

@@ -1,4 +1,4 @@
-"""Sends tasks to a node, which stores them. It is the way of clients that cannot open the log."""
+"""Sends tasks to a node, which stores them. Clients do that if they cannot open the log."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from oncekeeper.message.envelope import TaskBatch, encode_task
 
 POST_TASKS = 2000
 POST_BYTES = 2 * 1024 * 1024
-TOGETHER_BYTES = 60 << 20  # they must go in one request
+TOGETHER_BYTES = 60 << 20  # for tasks that are stored all or none, and so must fit into one request
 
 
 def post_tasks(
     request: Callable[..., dict[str, Any]], batches: Sequence[TaskBatch], ids: Ids, together: bool
 ) -> int:
-    """Returns how many of the tasks had been submitted before. ``request`` is that of the client."""
+    """Returns how many of the tasks had been submitted before. ``request`` sends an HTTP request."""
     sent = known = 0
     requests: Iterable[list[bytes]] = _requests(batches, TOGETHER_BYTES if together else POST_BYTES)
     if together and len(requests := list(requests)) > 1:

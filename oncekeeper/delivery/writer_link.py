@@ -21,11 +21,11 @@ from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
 from oncekeeper.log.group_commit import Batches
 
 ANSWER_S: Final = 2.0
-"""After so long without an answer, the program stores the same tasks by itself."""
+"""After this long without an answer, the program stores the same tasks by itself."""
 PAUSE_S: Final = 1.0
 """Between two tries to connect."""
 ALONE_MAX: Final = 100
-"""After so many requests without company, the program writes by itself again."""
+"""After this many requests without company, the program writes by itself again."""
 _ANSWER_BYTES: Final = 4096
 
 
@@ -63,9 +63,8 @@ class WriterLink:
             connection.connect(protocol.address_of(self._directory, self._cluster_id))
             if protocol.is_trusted(connection, self._directory):
                 failing.pop_all()
-                self._socket = (
-                    connection  # only now, so that an interrupt leaves no socket that was not checked
-                )
+                # Only now, so that an interrupt leaves no socket that was not checked.
+                self._socket = connection
 
     def _take_greeting(self, connection: _socket.socket) -> bool:
         try:

@@ -147,7 +147,7 @@ class AesGcmRing:
     # --- following the source -------------------------------------------------------------------------------------
 
     def _look(self, every_s: dict[str, float]) -> None:
-        """Reads the source again if the last time was so long ago.
+        """Reads the source again if the last time was this long ago.
 
         A thread does it: a command or a lost file server takes long, and a node's event loop may wait here. A node
         looks so often that its keys are never stale."""

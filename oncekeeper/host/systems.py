@@ -92,7 +92,7 @@ def sync_data(fd: int) -> None:
 
 
 def reserve(fd: int, size: int) -> None:
-    """Fills a new file with so many zeros. Raises OSError if the disk has no room for them."""
+    """Fills a new file with this many zeros. Raises OSError if the disk has no room for them."""
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(fd, 0, size)
         return

@@ -31,7 +31,7 @@ OFFSETS = (1 << SHIFT) - 1
 SPAN_SHIFT = 28
 """A span is 2**28 ms: 3.1 days."""
 SPANS_NEAR = 1
-"""Rows in the present span, and in so many spans after it, are near."""
+"""Rows in the present span, and in this many spans after it, are near."""
 DRAW_ROWS, DRAW_STEPS = 2_000, 10
 """How many rows one transaction of ``draw_near`` moves, and the most transactions in one round of upkeep."""
 

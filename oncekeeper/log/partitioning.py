@@ -20,7 +20,7 @@ STAYS_A_SECOND = 24
 """How often a second a busy handler's single tasks move on to the next partition, at least."""
 STAY_TASKS_MAX = 256
 LINES_MAX = 1024
-"""For so many handlers a writer remembers how busy they are."""
+"""For this many handlers a writer remembers how busy they are."""
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:

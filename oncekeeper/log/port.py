@@ -24,7 +24,7 @@ PAGE_BYTES = 8 << 20
 """A page of parked or delayed tasks ends with the task that makes it so large, because all of it is in memory."""
 
 LOADED_AT_ONCE = 16
-"""So many parked tasks or results a node asks for by their ids at a time, because each of them may be large."""
+"""How many parked tasks or results a node fetches by their ids at a time. Each of them may be large."""
 
 RESULTS_KEPT_MS = 35 * 24 * 3600 * 1000
 """How long a log keeps the results of tasks, at least. So long the ledger also remembers keyed tasks."""

@@ -19,9 +19,8 @@ from oncekeeper.errors import OncekeeperError
 RANGE_IDS_MIN = 64
 RANGE_IDS_MAX = 65_536
 _GROWTH = 8
-_PAUSE_S = (
-    1.0  # after a failure no node is asked for so long; otherwise each submit would wait for dead nodes
-)
+# After a failure no node is asked for this long; otherwise each submit would wait for dead nodes.
+_PAUSE_S = 1.0
 
 
 class IdSource:

@@ -116,18 +116,19 @@ class Timings:
     election_ms_min: int = 500
     election_ms_max: int = 900
     fallback_ms: int = 1000
-    """A leader steps down when it had no answers from a majority for so long."""
+    """A leader steps down when it had no answers from a majority for this long."""
     hurry_ms_min: int = 30
     hurry_ms_max: int = 120
     """When its link to the leader breaks, a follower asks for pre-votes after a random time between these two."""
     steady_entries: int = 8
-    """With so many entries between two heartbeats, the leader may begin its economy (raft/consensus/economy.py)."""
+    """With this many entries between two heartbeats, the leader may begin its economy
+    (raft/consensus/economy.py)."""
     round_ms: int = 20
-    """In economy, the leader holds messages back for so long at most."""
+    """In economy, the leader holds messages back for this long at most."""
     late_ms: int = 4
     """In economy, all followers get an entry that the helpers have not acknowledged after so long."""
     impatient_ms: int = 1000
-    """For so long after ``Engine.want_news``, a replica objects to economy."""
+    """For this long after ``Engine.want_news``, a replica objects to economy."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms * 3 < self.election_ms_min:
@@ -157,13 +158,13 @@ class Limits:
     compact_entries: int = 100_000
     compact_bytes: int = 64 * 1024 * 1024
     tail_entries: int = 10_000
-    """So many entries before a snapshot stay in the journal.
+    """How many entries before a snapshot stay in the journal.
 
     So a follower that is a little behind needs no snapshot."""
     uncommitted_entries: int = 200_000
     uncommitted_bytes: int = 128 * 1024 * 1024
     transfer_compactions: int = 8
-    """While a peer is sent a snapshot, the journal keeps the entries behind it, for so many further snapshots.
+    """While a peer is sent a snapshot, the journal keeps the entries behind it, for this many further snapshots.
 
     Otherwise a peer whose transfer takes longer than the time between two snapshots would need the next one too,
     and so on for ever."""

@@ -33,9 +33,8 @@ class Outcome(IntEnum):
     SETTLED = 12  # the command was accepted, and did what it asks for
     NEW = 13  # never claimed (answers of reads only), or the id has no state that the command could change
     BUSY = 14  # a cancel or revive came while a claim is open or a suspect is unresolved
-    LIMITED = (
-        15  # a limit allows no more now; detail = ms of ledger time to wait, 0: until another task has ended
-    )
+    # A limit allows no more now; detail = ms of ledger time to wait, 0: until another task has ended.
+    LIMITED = 15
 
 
 class Result(IntEnum):
@@ -92,7 +91,7 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
     node: str
     incarnation: int  # grows with every start of the node
-    timeout_ms: int  # the session lapses after so much ledger time without a heartbeat
+    timeout_ms: int  # the session lapses after this much ledger time without a heartbeat
     consumes: bool = True  # whether the node takes part in the ownership of partitions
     http: str = ""  # the address of its HTTP API, for the other nodes
     speaks: int = 1  # the highest version of the ledger that the node's program knows

@@ -48,9 +48,9 @@ ANY_REVISION = -1
 class Limit(msgspec.Struct, frozen=True, array_like=True):
     """What was set for a scope. A number 0 means: no limit."""
 
-    starts: int = 0  # at most so many starts in any window
+    starts: int = 0  # at most this many starts in any window
     window_ms: int = 0
-    running: int = 0  # at most so many tasks at the same time
+    running: int = 0  # at most this many tasks at the same time
     weight: int = 1  # the queue's share of the workers' time
     reserved: int = 0  # worker slots of each node that long tasks of other queues do not take
     owner: str = "hand"  # "code": the application declares it; "hand": a person has set it

@@ -1,4 +1,9 @@
-"""The commands for id ranges, for cancelling, reviving and holding tasks, for queues, and for handler classes."""
+"""The commands for id ranges, for cancelling, reviving and holding tasks, for queues, and for handler classes.
+
+A command for tasks answers with *spans*: an outcome for each run of its ids (``put`` appends one). ``state.parts``
+splits the ids into runs with the same entry in the ledger. None is the entry of new and of executed tasks, which
+``state.unknown`` tells apart.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +46,10 @@ from oncekeeper.raft.ledger.state import (
 )
 
 KINDS = ("cpu", "io")
-HOLD_MS_MAX = 60_000
 LENGTHS = ("short", "long")
+HOLD_MS_MAX = 60_000
 SCOPES = ("queue", "handler")
-OWNERS = ("code", "hand")
+OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
 WINDOW_MS_MAX = 31 * 86_400_000
 WEIGHT_MAX = 1_000
@@ -119,9 +124,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 
 def hold(state: LedgerState, command: Hold) -> Answered:
-    """Delays the tasks among ``ids`` that have not started or wait for a retry.
-
-    With ``hold_ms=0`` ends the delay."""
+    """Delays the tasks among ``ids`` that have not started or wait for a retry. ``hold_ms=0`` ends the delay."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     state.check_room("ids", command.ids)
@@ -150,6 +153,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
 
 
 def put_queue(state: LedgerState, command: PutQueue) -> Done:
+    """Pauses or resumes a queue."""
     check_name("queue", command.queue)
     check_text("by", command.by)
     known = state.queues.get(command.queue)
@@ -163,6 +167,7 @@ def put_queue(state: LedgerState, command: PutQueue) -> Done:
 
 
 def put_limit(state: LedgerState, command: PutLimit) -> Done:
+    """Sets the limit of a queue or handler, or removes it if ``command.limit`` is None."""
     kind, _, name = command.scope.partition(":")
     if kind not in SCOPES:
         reject(f"scope must begin with one of {', '.join(SCOPES)}, and a colon")

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 NONCE_BYTES: Final = 32
 ROLE: Final = "voter"
-"""In every handshake. It has no meaning any more: the list of members says who votes."""
+"""Every handshake must have this field, but nobody reads it: the list of members says who votes."""
 
 Address = tuple[str, int]
 
@@ -60,7 +60,7 @@ class LinkTimings:
     retry_ms_min: int = 30
     retry_ms_max: int = 1000
     window_bytes: int = 4 * 1024 * 1024
-    """When so many bytes to a peer are unsent, the engine sends it no more."""
+    """When this many bytes to a peer are unsent, the engine stops sending to it."""
 
     def __post_init__(self) -> None:
         if not self.ping_ms * 2 < self.idle_ms:
@@ -120,8 +120,10 @@ class PeerConnection(asyncio.Protocol):
         self.owner = owner
         self.dialled = dialled is not None
         self.peer = dialled
-        self.stood = False
+        self.is_established = False
+        """Whether the handshake has succeeded."""
         self.full = False
+        """Whether the socket's buffer has no room for more."""
         self.opened_at = self.heard_at = self.wrote_at = 0.0
         loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[None] = loop.create_future()
@@ -188,7 +190,7 @@ class PeerConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.full = False
-        if self.stood and self.peer is not None and self.peer.connection is self:
+        if self.is_established and self.peer is not None and self.peer.connection is self:
             self.owner.receiver.writable(self.peer.name)
 
     def data_received(self, data: bytes) -> None:
@@ -202,13 +204,13 @@ class PeerConnection(asyncio.Protocol):
                 body = self._frames.next()
                 if body is None:
                     return
-                if self.stood:
+                if self.is_established:
                     self._on_frame(body)
                 else:
                     self._on_handshake(decode_handshake(body))
         except Malformed as error:
             # The peer has a bug or is an attacker. We cannot trust any bytes that follow.
-            if self.stood and self.peer is not None:
+            if self.is_established and self.peer is not None:
                 log.warning("link to %s closed: %s", self.peer.name, error)
             self.close(error.reason if isinstance(error, Stranger) else "")
 
@@ -271,16 +273,16 @@ class PeerConnection(asyncio.Protocol):
 
     # --- handshake ----------------------------------------------------------------------------------------------
 
-    def _on_handshake(self, word: Handshake) -> None:
-        match word:
+    def _on_handshake(self, message: Handshake) -> None:
+        match message:
             case Hello() if not self.dialled and self._hello is None:
-                self._on_hello(word)
-            case Challenge() if self.dialled and not self.stood:
-                self._on_challenge(word)
+                self._on_hello(message)
+            case Challenge() if self.dialled and not self.is_established:
+                self._on_challenge(message)
             case Proof() if not self.dialled and self._answer is not None:
-                self._on_proof(word)
+                self._on_proof(message)
             case _:
-                raise Malformed(f"{type(word).__name__} out of turn")
+                raise Malformed(f"{type(message).__name__} out of turn")
 
     def _on_hello(self, hello: Hello) -> None:
         owner = self.owner
@@ -290,9 +292,9 @@ class PeerConnection(asyncio.Protocol):
             or hello.to != owner.node_id
             or len(hello.nonce) != NONCE_BYTES
         ):
-            raise Stranger(BAD_HELLO, "hello for another")
+            raise Stranger(BAD_HELLO, "the hello is for another node or cluster")
         if peer is None or peer.address is not None:
-            raise Stranger(BAD_HELLO, "hello of no peer that dials here")
+            raise Stranger(BAD_HELLO, "the hello is not from a peer that dials this node")
         if self._tls is not None and self._certified != hello.node_id:
             raise Stranger(WRONG_ID, f"the certificate is {self._certified}'s, the hello {hello.node_id}'s")
         self._hello, self.peer = hello, peer
@@ -305,21 +307,21 @@ class PeerConnection(asyncio.Protocol):
     def _on_challenge(self, answer: Challenge) -> None:
         owner, hello, peer = self.owner, cast(Hello, self._hello), cast(PeerLink, self.peer)
         if answer.node_id != peer.name or len(answer.nonce) != NONCE_BYTES:
-            raise Stranger(BAD_HELLO, "answered by another than was dialled")
+            raise Stranger(BAD_HELLO, "another node has answered than the one that was dialled")
         expected = owner.proof(b"accept", hello, answer.node_id, answer.nonce)
         if not hmac.compare_digest(expected, answer.proof):
             raise Stranger(BAD_SECRET, "the acceptor does not know the secret")
         self.write(encode(Proof(owner.proof(b"dial", hello, answer.node_id, answer.nonce))))
-        self._stand(peer)
+        self._establish(peer)
 
-    def _on_proof(self, word: Proof) -> None:
+    def _on_proof(self, message: Proof) -> None:
         owner, hello, answer = self.owner, cast(Hello, self._hello), cast(Challenge, self._answer)
         expected = owner.proof(b"dial", hello, answer.node_id, answer.nonce)
-        if not hmac.compare_digest(expected, word.proof):
+        if not hmac.compare_digest(expected, message.proof):
             raise Stranger(BAD_SECRET, "the dialler does not know the secret")
-        self._stand(cast(PeerLink, self.peer))
+        self._establish(cast(PeerLink, self.peer))
 
-    def _stand(self, peer: PeerLink) -> None:
-        self.stood = True
+    def _establish(self, peer: PeerLink) -> None:
+        self.is_established = True
         self._frames.frame_bytes_max = FRAME_BYTES_MAX
         self.owner.adopt(self, peer)

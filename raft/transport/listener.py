@@ -48,7 +48,8 @@ class StrangerLimits:
     heard_ms: int = 2000
     heard_per_s: float = 200.0
     burst: int = 8
-    """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for so many."""
+    """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for this
+    many."""
 
 
 class Listener:

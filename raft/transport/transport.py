@@ -152,7 +152,7 @@ class Transport:
                 if connection is not None:
                     await connection.ended
                     # If the handshake had succeeded, dial again quickly. Otherwise wait longer and longer.
-                    retry_ms = timings.retry_ms_min if connection.stood else retry_ms
+                    retry_ms = timings.retry_ms_min if connection.is_established else retry_ms
             await asyncio.sleep(retry_ms * random.uniform(0.5, 1.0) / 1000)
             retry_ms = min(2 * retry_ms, timings.retry_ms_max)
 
@@ -184,7 +184,7 @@ class Transport:
             return  # handled already, or never accepted
         self._open.remove(connection)
         peer = connection.peer
-        if not connection.stood:
+        if not connection.is_established:
             self._count_stranger(connection)
         elif peer is not None and peer.connection is connection:
             peer.connection = None
@@ -214,11 +214,11 @@ class Transport:
         now = loop.time()
         ping = encode(Ping())
         for connection in list(self._open):
-            limit_ms = self.timings.idle_ms if connection.stood else self.timings.handshake_ms
-            since = connection.heard_at if connection.stood else connection.opened_at
+            limit_ms = self.timings.idle_ms if connection.is_established else self.timings.handshake_ms
+            since = connection.heard_at if connection.is_established else connection.opened_at
             if now - since > limit_ms / 1000:
-                connection.close("" if connection.stood else TOO_SLOW)
-            elif connection.stood and now - connection.wrote_at > self.timings.ping_ms / 2000:
+                connection.close("" if connection.is_established else TOO_SLOW)
+            elif connection.is_established and now - connection.wrote_at > self.timings.ping_ms / 2000:
                 connection.write(ping)
         self._pinger = loop.call_later(self.timings.ping_ms / 1000, self._check_links)
 

@@ -142,7 +142,7 @@ class LiveTraffic:
         return total
 
     def _wait_for(self, total: int) -> None:
-        """Waits until there are so many effects. Raises Inexact if they stop coming."""
+        """Waits until there are this many effects. Raises Inexact if they stop coming."""
         moved, standing = time.monotonic(), -1
         while (found := self._effects.stat().st_size // START.size) < total:
             if found != standing:

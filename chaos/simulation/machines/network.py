@@ -35,8 +35,8 @@ from oncekeeper.raft.messages import (
 
 IDLE_S = 1.6
 LOOK_S = 0.2
-WINDOW = 256
-REPEATED_SNAPSHOTS = 0.3
+WINDOW = 256  # undelivered messages at which a sender has no room
+REPEATED_SNAPSHOTS = 0.3  # the share of snapshot chunks that are delivered twice
 REPEATS = ((0.004, 0.03), (0.004, 0.03), (0.05, 0.03), (0.03, 0.4))
 """The share of messages that are delivered a second time, and how late at most. Each run uses one of these
 pairs."""
@@ -65,12 +65,12 @@ class SimulatedPeer:
 
 
 class SimulatedConnection:
-    """A connection between two processes. Each end has its own opinion on whether the connection is open."""
+    """A connection between two processes. It may be open at one end and closed at the other."""
 
     def __init__(self, network: Network, ends: tuple[SimulatedTransport, SimulatedTransport]) -> None:
         self.network = network
         self.ends = ends
-        self.stands = {end.node_id: False for end in ends}
+        self.is_open = {end.node_id: False for end in ends}
         self.queues: dict[str, deque[tuple[float, Message]]] = {end.node_id: deque() for end in ends}
         self.full: set[str] = set()
         self._pumping: set[str] = set()
@@ -102,7 +102,7 @@ class SimulatedConnection:
 
     def _repeat(self, target: SimulatedTransport, message: Message) -> None:
         name = target.node_id
-        if self.stands[name] and self.stands[self.other(name).node_id]:
+        if self.is_open[name] and self.is_open[self.other(name).node_id]:
             queue = self.queues[name]
             queue.append((max(self.network.scheduler.now, queue[-1][0] if queue else 0.0), message))
             self.pump(target)
@@ -115,7 +115,7 @@ class SimulatedConnection:
         if name in self._pumping or not queue or self.network.path(source, name).cut:
             return
         self._pumping.add(name)
-        # The kernel of the target keeps the message until the process runs again, if that is held.
+        # If the target's process is suspended, its kernel keeps the message until it runs again.
         self.network.scheduler.at(
             max(queue[0][0], self.network.scheduler.now), target.loop, self._deliver, target
         )
@@ -126,8 +126,8 @@ class SimulatedConnection:
         queue, source = self.queues[name], self.other(name)
         if self.network.path(source.node_id, name).cut:
             return
-        if not self.stands[name]:
-            # this end is not open yet, and will call pump() then; or it is closed, and the messages are dropped
+        if not self.is_open[name]:
+            # An end that is not open yet calls pump() when it opens. One that is closed drops the messages.
             return
         now = self.network.scheduler.now
         messages = []
@@ -135,7 +135,7 @@ class SimulatedConnection:
             messages.append(queue.popleft()[1])
         if source.node_id in self.full and len(queue) < WINDOW // 4:
             self.full.discard(source.node_id)
-            if self.stands[source.node_id] and not source.loop.dead:
+            if self.is_open[source.node_id] and not source.loop.dead:
                 source.loop.call_soon(source.receiver.writable, name)
         if messages:
             target.loop.enter(self._receive, target, source.node_id, messages)
@@ -143,7 +143,7 @@ class SimulatedConnection:
 
     def _receive(self, target: SimulatedTransport, source: str, messages: list[Message]) -> None:
         for message in messages:
-            if not self.stands[target.node_id]:
+            if not self.is_open[target.node_id]:
                 return
             if self.network.on_wire:
                 message = self._over_the_wire(target.node_id, message)
@@ -159,10 +159,10 @@ class SimulatedConnection:
 
     def close(self, name: str, tell: bool = True) -> None:
         """Closes one end. ``tell``: the other end notices it, if there is a path."""
-        if not self.stands[name]:
+        if not self.is_open[name]:
             return
         end, other = (self.ends[0], self.ends[1]) if self.ends[0].node_id == name else self.ends[::-1]
-        self.stands[name] = False
+        self.is_open[name] = False
         self.queues[name].clear()
         peer = end.peers.get(other.node_id)
         if peer is not None and peer.connection is self:
@@ -170,7 +170,7 @@ class SimulatedConnection:
             if not end.closed and not end.loop.dead:
                 end.loop.call_soon(end.receiver.link_down, other.node_id)
         network = self.network
-        if tell and self.stands[other.node_id] and not network.path(name, other.node_id).cut:
+        if tell and self.is_open[other.node_id] and not network.path(name, other.node_id).cut:
             delay = network.path(name, other.node_id).latency_s + 0.002 * network.scheduler.random.random()
             network.scheduler.after(delay, other.loop, self.close, other.node_id, False)
 
@@ -236,6 +236,8 @@ class SimulatedTransport:
 
 
 class Network:
+    """All paths of a run. Faults cut and heal them."""
+
     def __init__(self, scheduler: Scheduler, names: list[str], on_wire: bool) -> None:
         self.scheduler = scheduler
         self.names = names
@@ -293,7 +295,7 @@ class Network:
     # --- making and losing connections --------------------------------------------------------------------------
 
     def _look(self, a: str, b: str) -> None:
-        """What both ends do from time to time: they close connections that are silent, and connect again."""
+        """Closes a connection that is silent, and connects again, as both ends do from time to time."""
         for name, other in ((a, b), (b, a)):
             end = self._open.get(name)
             if end is None or end.loop.held_until > self.scheduler.now:
@@ -311,7 +313,7 @@ class Network:
         path = self._paths[source, target]
         since = path.cut_at if path.cut else now
         far = connection.other(target)
-        if far.loop.dead or far.closed or not connection.stands[source]:
+        if far.loop.dead or far.closed or not connection.is_open[source]:
             # Only one end is open; the other one notices it after a while.
             since = min(since, now - IDLE_S / 2)
             if not path.cut and self.scheduler.random.random() < 0.3:
@@ -337,11 +339,11 @@ class Network:
         if self._paths[a, b].cut or self._paths[b, a].cut or acceptor.loop.held_until > self.scheduler.now:
             return  # no answer; the next call of _look tries again
         connection = SimulatedConnection(self, (acceptor, dialler))
-        self._stand(connection, dialler, acceptor)
+        self._open_end(connection, dialler, acceptor)
         delay = self._paths[b, a].latency_s
-        self.scheduler.after(delay, acceptor.loop, self._stand, connection, acceptor, dialler)
+        self.scheduler.after(delay, acceptor.loop, self._open_end, connection, acceptor, dialler)
 
-    def _stand(
+    def _open_end(
         self, connection: SimulatedConnection, end: SimulatedTransport, other: SimulatedTransport
     ) -> None:
         peer = end.peers.get(other.node_id)
@@ -350,6 +352,6 @@ class Network:
         if peer.connection is not None:
             peer.connection.close(end.node_id)
         peer.connection = connection
-        connection.stands[end.node_id] = True
+        connection.is_open[end.node_id] = True
         end.loop.call_soon(end.receiver.link_up, other.node_id)
         connection.pump(end)

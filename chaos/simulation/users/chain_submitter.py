@@ -13,7 +13,7 @@ from oncekeeper.raft.ledger import commands as c
 
 LOOK_S = 0.2
 PATIENCE_S = 0.3
-"""So long after healing this client gives up dependents of tasks that failed. Until then other clients may retry
+"""This client gives up dependents of failed tasks this long after the healing. Until then other clients may retry
 them."""
 
 

@@ -27,7 +27,7 @@ PARTITIONS_DEFAULT = 12
 LOCK_TIMEOUT_MS = 10_000
 
 _BUSY_MS = 8  # see _begin
-_SLEPT_S = 0.001  # SQLite sleeps at least so long if another process has the lock
+_SLEPT_S = 0.001  # SQLite sleeps at least this long if another process has the lock
 
 
 def open_log(

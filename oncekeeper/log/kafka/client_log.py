@@ -16,7 +16,7 @@ _log = logging.getLogger("oncekeeper.kafka")
 
 AGAIN_S: Final = 60.0
 OVER_S: Final = 10.0
-"""After so long without an error, the broker has recovered, or the client does not need it any more."""
+"""After this long without an error, the broker has recovered, or the client does not need it any more."""
 _FAILED = re.compile(
     r"FAIL \[.*?\] \[thrd:.*?\]: (?:GroupCoordinator: )?(?P<broker>\S+?)(?:/\w+)?: (?P<why>.*)"
 )

@@ -53,9 +53,8 @@ PAUSED_POLL_S = 0.005  # how soon a paused partition continues when it has room 
 RECORDS_MAX = 4096  # the most records of one round
 TOPICS_S = 5.0  # how often the thread looks for new queues
 ASK_S = 5.0
-LOOK_S = (
-    2.0  # the longest that looking for queues may take, because the thread does not poll during that time
-)
+# The longest that looking for queues may take, because the thread does not poll during that time.
+LOOK_S = 2.0
 AGAIN_S = 1.0
 JOIN_S = 15.0  # a classic group may wait for a dead member and for new ones, 6 s and 3 s by default
 LAST_COMMIT_S = 2.0

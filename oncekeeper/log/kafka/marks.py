@@ -19,7 +19,7 @@ from typing import NamedTuple
 import google_crc32c
 from confluent_kafka import Message
 
-# Without a mark, so many offsets below the position are read again for their epoch: one of a task, and one of a
+# Without a mark, this many offsets below the position are read again for their epoch: one of a task, and one of a
 # transaction's marker.
 LOOK_BACK = 2
 MARKS_MAX = 256  # for each partition

@@ -22,7 +22,7 @@ from oncekeeper.log.port import TaskLog
 ACKS = ("all", "1")
 PROTOCOLS = ("auto", "consumer", "classic")
 GONE_S = 50.0
-"""So long the broker may count a node that was killed as a member of the group."""
+"""How long the broker may count a killed node as a member of the group."""
 # These variables are settings of the node (node/cluster/settings.py), not of the client library.
 _NODES_OWN = {"ONCEKEEPER_KAFKA_REPLICATION", "ONCEKEEPER_KAFKA_PROTOCOL"}
 

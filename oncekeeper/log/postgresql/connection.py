@@ -35,8 +35,8 @@ ANSWER_S = 20.0
 for ever."""
 LONG_ANSWER_S = 1800.0
 IDLE_S = 10.0
-"""The server ends a transaction whose client says nothing for so long, because others wait for its locks: a program
-that is suspended, for example."""
+"""The server ends a transaction whose client says nothing for this long, because others wait for its locks: a
+program that is suspended, for example."""
 LOCK_S = 12.0
 """A writer that has waited so long for a lock looks whether its holder is silent in the middle of a packet, where
 the server does not notice it. It is more than IDLE_S, and less than ANSWER_S."""

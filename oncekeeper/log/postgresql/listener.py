@@ -39,7 +39,7 @@ UNTOLD_MAX = 3
 RETRY_S = 0.5
 REMEMBER_S = 5.0
 GONE_S = 3.0
-"""So long after its client was killed, a connection is certainly gone."""
+"""A connection is certainly gone this long after its client was killed."""
 FEW_TASKS = 64
 _LOOK = "SELECT partition, \"end\", (SELECT value FROM meta WHERE name = 'life') FROM partitions"
 OnWake = Callable[[frozenset[int] | None], None]

@@ -34,7 +34,7 @@ from oncekeeper.message.formats import after_format_line
 
 MARKS_FORMAT = 1
 LIFE_OFFSETS = 10_000_000
-"""A new life begins so much above the end of the former one. There is room for about 1.7 million lives."""
+"""A new life begins this much above the end of the former one. There is room for about 1.7 million lives."""
 
 _SERVER = "m.tableoid::text || ' ' || extract(epoch FROM pg_postmaster_start_time())::text || ' '"
 """This text changes when the server is started, and when the table ``meta`` (m) is restored."""

@@ -1,4 +1,4 @@
-"""Measures the effect of a task with the functions of a user's test."""
+"""An *oracle* tells how often a task has taken effect, by a function of the user's test."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ class Oracle(Protocol):
         ...
 
 
-class CountedEffect:
+class CountingOracle:
+    """For ``effects=``, a function that counts the effects."""
+
     def __init__(self, effects: Callable[..., int]) -> None:
         self._effects = effects
         self._takes_arguments = bool(inspect.signature(effects).parameters)
@@ -51,7 +53,10 @@ class CountedEffect:
         return NONE if count == 0 else ONCE if count == 1 else MORE
 
 
-class Observed:
+class ObservingOracle:
+    """For ``observe=``, a function that returns a state. It compares that with the states before and after a
+    run."""
+
     def __init__(self, observe: Callable[[], Any]) -> None:
         self._observe = observe
         self._before: Any = None
@@ -82,7 +87,7 @@ class Observed:
 def oracle_of(effects: Callable[..., int] | None, observe: Callable[[], Any] | None) -> Oracle:
     if (effects is None) == (observe is None):
         raise TypeError("give one of effects=... and observe=...: how the test itself sees the effect")
-    return CountedEffect(effects) if effects is not None else Observed(observe)  # type: ignore[arg-type]
+    return CountingOracle(effects) if effects is not None else ObservingOracle(observe)  # type: ignore[arg-type]
 
 
 def _advice(fresh_arguments: bool) -> str:
