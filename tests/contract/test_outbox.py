@@ -32,7 +32,7 @@ from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, Un
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.message.times import wall_ms
-from oncekeeper.sql import outbox
+from oncekeeper.sql import late_client, outbox
 from oncekeeper.sql.outbox import TABLE
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
@@ -200,7 +200,7 @@ def test_a_handle_waits_until_its_row_is_moved(
 ) -> None:
     oncekeeper_cluster.use(shop.app)
     nodes_take = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: oncekeeper_cluster.run())
-    monkeypatch.setattr(outbox, "time", nodes_take)
+    monkeypatch.setattr(late_client, "time", nodes_take)
     acts = [Handle.status, Handle.why, lambda each: each.reschedule(delay="2h"), Handle.cancel]
     states = []
     with sa.create_engine(f"sqlite:///{tmp_path}/shop.db").connect() as connection:
