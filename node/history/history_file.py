@@ -134,14 +134,14 @@ def is_damage(error: BaseException | None) -> bool:
 def begin_anew(path: Path, ring: KeyRing = NO_KEYS) -> HistoryFile:
     """Renames a damaged file and its -wal and -shm files, and returns a new, empty one."""
     number = 1
-    while (aside := path.with_name(f"{path.name}.damaged-{number}")).exists():
+    while (moved := path.with_name(f"{path.name}.damaged-{number}")).exists():
         number += 1
-    path.rename(aside)
+    path.rename(moved)
     for end in ("-wal", "-shm"):
         with suppress(FileNotFoundError):
-            Path(f"{path}{end}").rename(f"{aside}{end}")
+            Path(f"{path}{end}").rename(f"{moved}{end}")
     _log.critical(
-        "%s is damaged and was moved to %s. Its history is lost here, its tasks are not", path, aside
+        "%s is damaged and was moved to %s. Its history is lost here, its tasks are not", path, moved
     )
     return HistoryFile(path, ring)
 

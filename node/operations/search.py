@@ -47,7 +47,7 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
     elif wanted.state == "suspect":
         rows, following = _of_suspects(node, wanted)
     elif wanted.state == "dead":
-        rows, following = await _of_aside(node, wanted)
+        rows, following = await _of_parked(node, wanted)
     elif wanted.state == "cancelled":
         rows, following = await _of_cancelled(node, wanted)
     else:
@@ -64,7 +64,7 @@ def _of_suspects(node: NodeApi, wanted: WantedTasks) -> Found:
     return rows, following
 
 
-async def _of_aside(node: NodeApi, wanted: WantedTasks) -> Found:
+async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
     after = wanted.cursor().row
     page = await node.with_log(lambda log: log.parked("dead", after, wanted.limit))
     rows = []
