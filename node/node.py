@@ -48,7 +48,7 @@ from oncekeeper.node.pools.events import (
     WorkerStartError,
     log_event,
 )
-from oncekeeper.node.ports import HttpPart, Parts
+from oncekeeper.node.ports import HttpPart, Parts, PausableWake
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session.assignment import Assignment
@@ -168,7 +168,9 @@ class Node:
         self.delays = DelayEffects(
             self.log, self._disk, self.coordinator, self.clock, self.crash, self.notes, self._feed
         )
-        self._pacer = WakePacer(self.clock, lambda partitions: self._feed(m.MoreToRead(partitions)))
+        self._pacer = WakePacer(
+            self.clock, self._woken, parts.wake if isinstance(parts.wake, PausableWake) else None
+        )
         self._performer = Performer(
             self.coordinator,
             self.clock,
@@ -281,9 +283,9 @@ class Node:
         Returns the process's exit code.
         """
         if self.log.group is not None:
-            self.log.group.listen(self._assignment.assign, self._woken)
+            self.log.group.listen(self._assignment.assign, self._pacer.woken)
         self.delays.watch()
-        await self.parts.wake.listen(self._woken)
+        await self.parts.wake.listen(self._pacer.woken)
         await http.start()
         await self.replica.start()
         if self.parts.shipping is not None:
@@ -588,7 +590,7 @@ class Node:
     def _woken(self, partitions: frozenset[int] | None) -> None:
         # Every node is told of every task, so leave those of the others at once.
         if partitions is None or self.coordinator.owns_any(partitions):
-            self._pacer.woken(partitions)
+            self._feed(m.MoreToRead(partitions))
 
     async def _look_around(self) -> None:
         while True:

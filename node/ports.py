@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
@@ -207,6 +207,17 @@ class WakePart(Protocol):
     def wake(self, partitions: Iterable[int]) -> None: ...
 
     def close(self) -> None: ...
+
+
+@runtime_checkable
+class PausableWake(Protocol):
+    """A WakePart whose news can wait outside of the process, so that they do not wake it."""
+
+    def pause(self) -> None: ...
+
+    def resume(self) -> None:
+        """Tells at once what has come during the pause."""
+        ...
 
 
 class LogNews(WakePart, Protocol):

@@ -93,7 +93,7 @@ class LogReader:
         # it looks again after LOOK_MS of node/node.py.)
         few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
         exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
-        self._pacer.has_read(len(items))
+        self._pacer.count(len(items))
         if not self._answers:
             asyncio.get_running_loop().call_soon(self._answer)
         self._answers.append(m.WasRead(effect.partition, effect.epoch, tuple(items), next_offset, exhausted))

@@ -1,45 +1,20 @@
 """Wakes the nodes of this machine when tasks were appended to the embedded log, so that they need not poll it.
 
 The appending process sends a datagram on loopback (oncekeeper/log/wake.py). If one is forged, the node looks once
-for nothing.
+for nothing. A flood of them costs little, because a busy node pauses this (wake_pacer.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import struct
 from collections.abc import Callable, Collection, Iterable
 
 from oncekeeper.log.wake import PARTITIONS_MAX, send_wake, wake_socket
 
-
-class WakeListener(asyncio.DatagramProtocol):
-    """Calls ``on_wake`` with the partitions that were named, or with None for all.
-
-    It does so at most once in each turn of the event loop: a look costs far more than a datagram, and every
-    process of this machine can send datagrams.
-    """
-
-    def __init__(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
-        self._on_wake = on_wake
-        self._loop = asyncio.get_running_loop()
-        self._named: set[int] = set()
-        self._all = self._called = False
-
-    def datagram_received(self, data: bytes, addr: object) -> None:
-        if not data or len(data) % 2 or len(data) > 2 * PARTITIONS_MAX:
-            self._all = True
-        else:
-            self._named.update(struct.unpack(f"<{len(data) // 2}H", data))
-        if not self._called:
-            self._called = True
-            self._loop.call_soon(self._wake)
-
-    def _wake(self) -> None:
-        partitions = None if self._all else frozenset(self._named)
-        self._named.clear()
-        self._all = self._called = False
-        self._on_wake(partitions)
+GATHERED_MAX = 128
+"""After so many datagrams in one pause, the socket's buffer may have been full, and have dropped others."""
 
 
 class LoopbackWake:
@@ -50,25 +25,50 @@ class LoopbackWake:
         self._port = port
         self._ports = ports
         self._sender = wake_socket()
-        self._transport: asyncio.DatagramTransport | None = None
+        self._receiver: socket.socket | None = None
+        self._on_wake: Callable[[frozenset[int] | None], None] = lambda partitions: None
 
     async def listen(self, on_wake: Callable[[frozenset[int] | None], None]) -> None:
-        """Raises OSError if the port is taken."""
-        # Bound here, because uvloop's own error for a taken port has no errno.
+        """Calls ``on_wake`` with the partitions that a datagram names, or with None for all.
+
+        Raises OSError if the port is taken."""
         receiver = wake_socket()
         try:
             receiver.bind(("127.0.0.1", self._port))
-            self._transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
-                lambda: WakeListener(on_wake), sock=receiver
-            )
         except OSError:
             receiver.close()
             raise
+        self._receiver, self._on_wake, self._loop = receiver, on_wake, asyncio.get_running_loop()
+        self._loop.add_reader(receiver.fileno(), self._receive)
+
+    def _receive(self) -> bool:
+        """Takes one datagram. Returns False if there is none."""
+        if self._receiver is None:
+            return False
+        try:
+            data = self._receiver.recv(2 * PARTITIONS_MAX + 1)
+        except BlockingIOError:
+            return False
+        names_some = data and len(data) % 2 == 0  # one that is too long was cut to an odd length
+        self._on_wake(frozenset(struct.unpack(f"<{len(data) // 2}H", data)) if names_some else None)
+        return True
+
+    def pause(self) -> None:
+        if self._receiver is not None:
+            self._loop.remove_reader(self._receiver.fileno())
+
+    def resume(self) -> None:
+        if self._receiver is not None:
+            self._loop.add_reader(self._receiver.fileno(), self._receive)
+            if all(self._receive() for _ in range(GATHERED_MAX)):
+                self._on_wake(None)
 
     def wake(self, partitions: Iterable[int]) -> None:
         send_wake(self._sender, self._ports, set(partitions))
 
     def close(self) -> None:
         self._sender.close()
-        if self._transport is not None:
-            self._transport.close()
+        if self._receiver is not None:
+            self.pause()
+            self._receiver.close()
+            self._receiver = None

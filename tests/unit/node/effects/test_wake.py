@@ -1,16 +1,45 @@
 import asyncio
+import socket
+from contextlib import asynccontextmanager
 
-from oncekeeper.node.effects.wake import WakeListener
+from oncekeeper.node.effects.wake import GATHERED_MAX, LoopbackWake
 
 
-async def test_all_datagrams_of_one_turn_of_the_loop_wake_the_node_once():
-    woken = []
-    listener = WakeListener(woken.append)
-    for data in (b"\x01\x00", b"\x02\x00\x01\x00", b"\x03\x00"):
-        listener.datagram_received(data, None)
-    await asyncio.sleep(0)
-    for data in (b"\x01\x00", b"", b"odd"):
-        listener.datagram_received(data, None)
-    await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    assert woken == [frozenset({1, 2, 3}), None]
+@asynccontextmanager
+async def listening():
+    """Yields a listener, what it has told, and a function that sends it a datagram."""
+    woken = asyncio.Queue()
+    wake = LoopbackWake(0, ())
+    await wake.listen(woken.put_nowait)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+        yield wake, woken, lambda data: sender.sendto(data, wake._receiver.getsockname())
+    wake.close()
+
+
+async def test_a_datagram_names_partitions_and_any_other_one_means_all():
+    async with listening() as (_, woken, send):
+        for data, told in ((b"\x02\x00\x01\x00", {1, 2}), (b"", None), (b"odd", None), (bytes(2000), None)):
+            send(data)
+            assert await woken.get() == told
+
+
+async def test_datagrams_of_a_pause_are_told_at_its_end():
+    async with listening() as (wake, woken, send):
+        wake.pause()
+        send(b"\x01\x00")
+        send(b"\x02\x00")
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert woken.empty()
+        wake.resume()
+        send(b"\x03\x00")
+        assert [await woken.get() for _ in range(3)] == [{1}, {2}, {3}]
+
+
+async def test_all_partitions_are_read_if_datagrams_of_a_pause_may_be_lost():
+    async with listening() as (wake, woken, send):
+        wake.pause()
+        for _ in range(GATHERED_MAX):
+            send(b"\x01\x00")
+        wake.resume()
+        assert [await woken.get() for _ in range(GATHERED_MAX + 1)] == [{1}] * GATHERED_MAX + [None]

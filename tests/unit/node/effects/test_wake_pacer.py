@@ -15,29 +15,52 @@ async def test_a_node_with_two_hundred_tasks_a_second_never_waits():
     pacer = WakePacer(clock, woken.append)
     for number in range(1, 1000):
         clock.now_ms += 5
-        pacer.has_read(1)
         pacer.woken(frozenset({1}))
+        pacer.count(1)
         assert len(woken) == number
 
 
 async def test_a_busy_node_is_woken_once_for_all_that_has_grown_meanwhile():
     woken = asyncio.Queue()
     pacer = WakePacer(StillClock(), woken.put_nowait)
+    pacer.count(500)
+    pacer.woken(frozenset({7}))
+    assert woken.get_nowait() == {7}
     for named, told in (([{1}, {2}, {1}], {1, 2}), ([{3}, None, {4}], None), ([{5}], {5})):
-        pacer.has_read(500)
         for partitions in named:
             pacer.woken(partitions and frozenset(partitions))
         assert woken.empty()
         assert await woken.get() == told
 
 
+async def test_what_the_source_has_kept_during_the_wait_is_told_with_the_rest():
+    class Source:
+        is_paused = False
+
+        def pause(self):
+            self.is_paused = True
+
+        def resume(self):
+            self.is_paused = False
+            pacer.woken(frozenset({3}))
+
+    woken, source = asyncio.Queue(), Source()
+    pacer = WakePacer(StillClock(), woken.put_nowait, source)
+    pacer.count(500)
+    pacer.woken(frozenset({1}))
+    pacer.woken(frozenset({2}))
+    assert source.is_paused
+    assert ([await woken.get(), await woken.get()], source.is_paused) == ([{1}, {2, 3}], False)
+
+
 async def test_the_first_task_after_a_backlog_and_a_pause_does_not_wait():
     clock, woken = StillClock(), []
     pacer = WakePacer(clock, woken.append)
-    pacer.has_read(100_000)
-    clock.now_ms += 10
+    pacer.count(100_000)
     pacer.woken(frozenset({1}))
-    clock.now_ms += 400
-    pacer.has_read(1)
+    clock.now_ms += 30
     pacer.woken(frozenset({2}))
-    assert woken == [{1}, {2}]
+    clock.now_ms += 400
+    pacer.woken(frozenset({3}))
+    pacer.woken(frozenset({4}))
+    assert woken == [{1}, {2}, {3}, {4}]
