@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.effects.delay_effects import DelayEffects
+from oncekeeper.node.effects.economy_watch import EconomyWatch
 from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.other_nodes import OtherNodes, waits_note
 from oncekeeper.node.effects.performer import Performer
@@ -202,6 +203,7 @@ class Node:
             spawn=self._spawn,
             on_failed=self._fatal,
         )
+        self._economy = EconomyWatch(self.replica, self.ledger, self.coordinator, self._feed)
         self._assignment = Assignment(config, self.log, self.ledger, self.session, self.notes, self._feed)
         self.fitness = Fitness(
             config,
@@ -254,7 +256,6 @@ class Node:
             self._tasks,
         )
         self._is_removed = False
-        self._saves = False
 
     def _expects(self, handler: str) -> bool:
         return self.deployer is not None and self.deployer.expects(handler)
@@ -544,17 +545,7 @@ class Node:
         if self.coordinator.has_dependents and len(ended := ended_by(result)):
             asyncio.get_running_loop().call_soon(self._feed, m.TasksEnded(ended))
         self.settled.applied()
-        self._look_at_economy(result)
-
-    def _look_at_economy(self, result: Effects) -> None:
-        """Ends the cluster's economy (raft/consensus/economy.py) if tasks wait for the end of others, or if the
-        ledger has decided something that all nodes must follow, such as a pause."""
-        has_decided = any(not isinstance(event, ScheduleChanged) for event in result.events)
-        if has_decided or self.coordinator.has_dependents or self.ledger.limits.charged:
-            self.replica.want_news()
-        if self._saves != self.replica.saves:
-            self._saves = not self._saves
-            asyncio.get_running_loop().call_soon(self._feed, m.EconomyChanged(self._saves))
+        self._economy.applied(result)
 
     def _restored(self, index: int) -> None:
         """A leader's snapshot has replaced the ledger's state. The entries that it covers gave no events here, so

@@ -1,0 +1,34 @@
+"""Connects the coordinator with the cluster's economy (raft/consensus/economy.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from attrs import define
+
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.raft.ledger.commands import Effects, ScheduleChanged
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.replica import Replica
+
+
+@define(eq=False, slots=False)
+class EconomyWatch:
+    _replica: Replica
+    _ledger: Ledger
+    _coordinator: Coordinator
+    _feed: Callable[[m.Event], None]
+
+    _saves = False  # as the coordinator knows it
+
+    def applied(self, result: Effects) -> None:
+        """Ends the economy if tasks wait for the end of others, or if the ledger has decided something that all
+        nodes must follow, such as a pause. Tells the coordinator when the economy has begun or ended."""
+        has_decided = result.events and any(not isinstance(event, ScheduleChanged) for event in result.events)
+        if has_decided or self._coordinator.has_dependents or self._ledger.limits.charged:
+            self._replica.want_news()
+        if self._saves != self._replica.saves:
+            self._saves = not self._saves
+            asyncio.get_running_loop().call_soon(self._feed, m.EconomyChanged(self._saves))

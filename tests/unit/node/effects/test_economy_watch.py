@@ -1,0 +1,67 @@
+"""What makes a node end the cluster's economy (raft/consensus/economy.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.effects.economy_watch import EconomyWatch
+from oncekeeper.node.operations.wait import SettledWaiters
+from oncekeeper.raft.ledger.commands import PutLimit, PutQueue
+from oncekeeper.raft.ledger.limits import Limit
+from tests.support.coordinated import World, handler
+
+
+class Busy:
+    """A node in a cluster that is in economy. It stands in for its own replica."""
+
+    def __init__(self) -> None:
+        self.world = World(1, {"pay": handler("pay")})
+        self.node = self.world.start("n1")
+        while self.world.ledger.version < 6:
+            self.world.raise_version()
+        self.saves = True
+        self.fed: list[m.Event] = []
+        watch = EconomyWatch(cast(Any, self), self.world.ledger, self.node.coordinator, self.fed.append)
+        self.world.applied = cast(Any, watch.applied)
+
+    def want_news(self) -> None:
+        self.saves = False
+
+    def claim(self, **options: Any) -> Any:
+        ids = self.world.submit("pay", 1, **options)
+        self.world.read()
+        self.node.answer_all()
+        return ids
+
+
+async def test_plain_tasks_leave_the_economy_on_and_a_pause_ends_it() -> None:
+    it = Busy()
+    it.claim()
+    it.claim()
+    it.world.propose((PutQueue("default", True),))
+    await asyncio.sleep(0)
+    assert it.fed == [m.EconomyChanged(True), m.EconomyChanged(False)]
+
+
+async def test_a_dependent_ends_it() -> None:
+    it = Busy()
+    it.claim(after=it.claim())
+    it.claim()
+    assert not it.saves
+
+
+async def test_a_running_task_that_counts_for_a_limit_ends_it() -> None:
+    it = Busy()
+    it.world.propose((PutLimit("queue:default", Limit(running=1)),))
+    it.saves = True
+    it.claim()
+    assert not it.saves
+
+
+async def test_a_caller_that_waits_for_a_task_ends_it() -> None:
+    it = Busy()
+    (task_id,) = it.claim()
+    assert not await SettledWaiters(it.world.ledger, it.want_news).wait(task_id, 0)
+    assert not it.saves
