@@ -26,6 +26,7 @@ from oncekeeper.chaos.simulation.faults.random_faults import RandomFaults
 from oncekeeper.chaos.simulation.machines.loop import current
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import Process
+from oncekeeper.chaos.simulation.machines.simulated_writer import SimulatedWriter
 from oncekeeper.chaos.simulation.machines.watchdog import Hung, watching
 from oncekeeper.chaos.simulation.owners import Owners
 from oncekeeper.chaos.simulation.patches import FORGET_MS, patched
@@ -40,6 +41,7 @@ from oncekeeper.chaos.simulation.users.pauser import Pauser
 from oncekeeper.chaos.simulation.users.planner import Planner
 from oncekeeper.chaos.simulation.users.poisoner import Poisoner
 from oncekeeper.chaos.simulation.users.postponer import FAR_MS, Postponer
+from oncekeeper.chaos.simulation.users.sharing_programs import SharingPrograms
 from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, RunOptions, World
@@ -119,6 +121,9 @@ class SimulatedCluster:
             people.append(Poisoner(clients, self.seed))
         if self.seed % 5 == 4 or world.options.bursts:
             people.append(Burster(clients, self.seed))
+        if (self.seed % 11 in (7, 9) and not world.options.long_lives) or world.options.writer:
+            clients.writer = SimulatedWriter(world, clients.loop, self.seed)
+            people.append(SharingPrograms(clients, clients.writer))
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
         # The chain submitter also gives up the partner's dependents that cannot go on.

@@ -85,6 +85,9 @@ class RunOptions:
     """The leader begins its economy (raft/consensus/economy.py) also with few entries. Without this option that
     happens in two of five seeds."""
 
+    writer: bool = False
+    """Single tasks go through the shared writer. Without this option that happens in two of eleven seeds."""
+
     def has_partner(self, seed: int) -> bool:
         """Whether the run has the limited queue of chaos/simulation/users/partner.py."""
         return self.limits or (seed % 24 == 6 and not self.upgrade and not self.long_lives)

@@ -96,6 +96,16 @@ RUNS = {
         set(),
     ),
     "single submits come in bursts": (RunOptions(bursts=True), 4, {"single submits joined"}),
+    "single submits go through a writer that dies": (
+        RunOptions(writer=True),
+        6,
+        {"the writer dies before its commit", "the writer dies before an answer", "the writer is late"}
+        | {
+            f"shared submit: {told}"
+            for told in ("known key", "new or known key", "KeyConflict", "UnknownAppend")
+        }
+        | {"a key lies in another partition"},
+    ),
     "members change": (RunOptions(members=True), 9, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),

@@ -16,6 +16,8 @@ from oncekeeper.chaos.simulation.world import LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
+from oncekeeper.delivery import committer
+from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.coordinator import intake, joining, partitions
@@ -38,6 +40,7 @@ from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
+from oncekeeper.node.writer import rounds
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
@@ -68,6 +71,7 @@ CUT_RESCHEDULE = {"fault": "reschedule is cut short"}
 RESTORED = {"fault": "cluster restored"}
 DISKS_FAIL = {"fault": "all disks fail"}
 LIMITS = {"limits": True}
+WRITER = {"writer": True}
 
 PLANTS = (
     # --- what the judge checks ----------------------------------------------------------------------------------
@@ -509,6 +513,50 @@ PLANTS = (
         "attention does not show tasks that wait for a dead or cancelled one",
         edit(BlockedTasks, "look", "if not partitions:", "if True:"),
         {"dependents": True},
+    ),
+    Plant(
+        "answered-before-the-commit",
+        "the shared writer answers, and then commits",
+        edit(
+            rounds,
+            "serve_round",
+            "    outcomes, grown = commit(",
+            "    for request in requests:\n"
+            "        request.answer([None] * len(request.submits))\n"
+            "    return commit([submit for request in requests for submit in request.submits])[1]\n"
+            "    outcomes, grown = commit(",
+        ),
+        WRITER,
+    ),
+    Plant(
+        "writer-knows-too-much",
+        'the shared writer calls an unknown outcome "not stored"',
+        edit(rounds, "_answer_to", "NOT_STORED if is_sure else MAYBE_STORED", "NOT_STORED"),
+        WRITER,
+    ),
+    Plant(
+        "second-try-has-the-last-word",
+        'a program says "not stored" if its own try fails, though the shared writer may have stored the task',
+        edit(committer, "_after_unknown", "KeyConflict | UnknownAppend", "Exception"),
+        WRITER,
+    ),
+    Plant(
+        "answer-of-another-program",
+        "the shared writer gives all programs the answers of the first ones",
+        edit(rounds, "serve_round", "at += len(request.submits)", "pass"),
+        WRITER,
+    ),
+    Plant(
+        "conflict-fails-all",
+        "one key conflict fails all submits of its commit",
+        edit(group_commit, "_hits_all", "Unsent |", "KeyConflict | Unsent |"),
+        WRITER,
+    ),
+    Plant(
+        "new-key-twice",
+        "two submits of one key share a commit, and both are told that it is new",
+        edit(group_commit, "_groups", "seen.update(keys)", "pass"),
+        WRITER,
     ),
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}

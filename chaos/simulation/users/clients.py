@@ -16,6 +16,7 @@ import msgspec
 
 from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, SimulatedClock
+from oncekeeper.chaos.simulation.machines.simulated_writer import SimulatedWriter
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.chaos.simulation.world import EPOCH_MS, LONG_PAUSE, NodeIncarnation, World
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
@@ -77,6 +78,8 @@ class Clients:
         self.busy = 0
         self._keys = 0
         self.people: list[SimulatedUser] = []
+        self.writer: SimulatedWriter | None = None
+        """If the run has one, most single tasks go through it."""
 
     @property
     def quiet(self) -> bool:
@@ -242,14 +245,33 @@ class Clients:
         ids = Ids((), (keyed_id("default", key),))
         await self.append(TaskBatch(queue="default", handler=name, ids=ids, bodies=(b"{}",), keys=(key,)))
 
-    async def append(self, batch: TaskBatch) -> None:
-        world, judge = self.world, self.world.judge
+    def _announce(self, batch: TaskBatch) -> None:
+        """Records tasks before they are written. Until there is an answer, their outcome is unknown."""
+        judge = self.world.judge
         for task_id in batch.ids:
             if batch.due_ms:
                 judge.expected_starts.submitted(task_id, batch.due_ms)
             judge.note("client", "SUBMIT", task_id, batch.handler)
-        # Record the tasks before they are written. Until there is an answer, their outcome is unknown.
         judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=False, t_ns=judge.t_ns)
+
+    async def share(self, writer: SimulatedWriter, batches: list[TaskBatch]) -> None:
+        """Stores single tasks of one program through the shared writer."""
+        judge = self.world.judge
+        for batch in batches:
+            self._announce(batch)
+        while batches:
+            told = list(zip(batches, await writer.store(batches), strict=True))
+            for batch in (batch for batch, outcome in told if not isinstance(outcome, Exception)):
+                judge.history.submit(batch.ids, POLICY[batch.handler], acknowledged=True, t_ns=judge.t_ns)
+            if batches := [batch for batch, outcome in told if isinstance(outcome, Unsent | UnknownAppend)]:
+                await asyncio.sleep(0.02)  # and write the same ids again
+
+    async def append(self, batch: TaskBatch) -> None:
+        world, judge = self.world, self.world.judge
+        if self.writer is not None and len(batch) == 1 and self.writer.random.random() < 0.7:
+            await self.share(self.writer, [batch])
+            return
+        self._announce(batch)
         for _ in range(4):
             await asyncio.sleep(0.002)
             draw = self.random.random()
