@@ -8,9 +8,11 @@ import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import LogUnusable
@@ -21,6 +23,7 @@ from oncekeeper.log.postgresql import connection, listener, lives
 from oncekeeper.log.postgresql.address import parse_url
 from oncekeeper.log.postgresql.listener import LogListener
 from oncekeeper.log.postgresql.log import PostgresLog
+from oncekeeper.message.envelope import TaskBatch
 from tests.support.log_suite import NOW_MS, ids_in, keyed, run
 from tests.support.postgres import CommitProxy, PostgresServer, end_connection, pooled, running_server, spoils
 from tests.support.real_postgres import log_url
@@ -75,6 +78,30 @@ def test_programs_that_append_at_once_lose_nothing_and_share_no_offset(url: str)
     assert len(set(ids)) == len(ids) == 400
     assert sum(log.ends().values()) == 400
     log.close()
+
+
+@pytest.mark.parametrize("task", [keyed("a"), replace(run(7, 1), due_ms=2 * NOW_MS)], ids=["key", "delay"])
+def test_two_writers_that_store_one_task_in_different_partitions_at_once_leave_one_copy(
+    url: str, task: TaskBatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second copy of a delayed task would start it at its old time after a reschedule."""
+    first, second, watcher = opened(url, 12), opened(url, 12), opened(url, 12)
+    monkeypatch.setattr(first._turns, "rows", lambda *_: [(0, task)])
+    monkeypatch.setattr(second._turns, "rows", lambda *_: [(1, task)])
+    meanwhile, put = threading.Thread(target=second.append_new, args=([task],)), first._put
+
+    def put_late(*arguments: Any) -> Any:
+        meanwhile.start()
+        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
+        eventually("the second one waits or ends", lambda: not meanwhile.is_alive() or watcher._rows(waiting))
+        return put(*arguments)
+
+    monkeypatch.setattr(first, "_put", put_late)
+    first.append_new([task])
+    meanwhile.join()
+    assert sum(watcher.ends().values()) == 1
+    for log in (first, second, watcher):
+        log.close()
 
 
 @pytest.mark.parametrize(("how", "stored"), [("question", 0), ("answer", 1)])

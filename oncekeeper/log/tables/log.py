@@ -196,13 +196,15 @@ class TableLog:
         return self._pieces(self._turns.rows(batches, self._clock_ms()))
 
     def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
-        """Returns the partitions of these rows, and those of their keys. Each writer of a key locks the same one,
-        wherever it stores the task."""
+        """Returns the partitions of these rows, and one for the ids of each row that the log may have already. Each
+        writer of such a task locks the same one, wherever it stores the task."""
         partitions = set()
         for partition, batch, _, _ in pieces:
             partitions.add(partition)
             if batch.ids.keys:
                 partitions.add(partition_of_key(batch.ids.keys[0], self._partitions))
+            elif batch.due_ms:  # a program and the shared writer may store it at the same time
+                partitions.add(batch.ids.runs[0][0] % self._partitions)
         return partitions
 
     def _put(
