@@ -27,6 +27,7 @@ SEARCHED = 200
 
 FIRST = {
     "absence-is-proof": 2,
+    "answered-before-the-commit": 1,
     "barrier-lies": 5,
     "blocked-unseen": 1,
     "bloom-is-proof": 1,
@@ -44,12 +45,15 @@ FIRST = {
     "lease-from-the-answer": 2,
     "limit-per-claim": 6,
     "links-ignored": 1,
+    "new-key-twice": 1,
     "no-fsync": 13,
     "no-vote-of-two": 1,
     "removed-still-votes": 38,
+    "second-try-has-the-last-word": 1,
     "snapshot-without-retries": 15,
     "sweeper-drops-first": 1,
     "testimony-twice": 10,
+    "writer-knows-too-much": 5,
     "wrong-life-testifies": 1,
 }
 """Which seed finds a planted bug at present, if it is not seed 0. After a change of the code another one may, so
@@ -103,8 +107,7 @@ RUNS = {
         | {
             f"shared submit: {told}"
             for told in ("known key", "new or known key", "KeyConflict", "UnknownAppend")
-        }
-        | {"a key lies in another partition"},
+        },
     ),
     "members change": (RunOptions(members=True), 9, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),

@@ -2,13 +2,15 @@
 
 import json
 import os
+import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from itertools import count
 from unittest import mock
 
@@ -19,8 +21,10 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.delivery import writer_link
 from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.embedded.plugin import EmbeddedPlugin
+from tests.support.key_files import ONE, write_keys
 from tests.support.log_cluster import CLUSTER_ID
 from tests.support.log_suite import run
 from tests.support.shared_commits import listening, own_writes, played_writer, shop, writer
@@ -225,6 +229,34 @@ def test_the_writer_of_a_former_cluster_stores_nothing_in_a_new_one_in_the_same_
         )
     assert "another cluster" in ran.stderr
     assert shop.rows() == []
+
+
+def test_a_writer_that_runs_begins_to_encrypt_with_its_cluster(shop, writer):
+    def is_sealed():
+        shop.charge.submit(1, note="a secret")
+        with closing(sqlite3.connect(log_path(shop.directory))) as log:
+            (message,) = log.execute("SELECT message FROM batches ORDER BY first_id DESC").fetchone()
+        return b"a secret" not in message
+
+    with mock.patch.object(writer_link, "ALONE_MAX", 10**6), own_writes() as write:
+        assert not is_sealed()
+        write_keys(shop.directory / "keys", ONE)
+        file = shop.directory / "cluster.json"
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"encryption_keys": "file:keys"}))
+        eventually("a sealed task", is_sealed)
+    assert write.call_count == 0
+
+
+def test_a_writer_that_runs_follows_a_log_that_is_put_back(shop, writer, tmp_path):
+    shutil.copytree(shop.directory / "log", tmp_path / "backup")
+    shop.charge.options(key="a").submit(1)
+    shutil.rmtree(shop.directory / "log")
+    with pytest.raises(LogUnusable, match="no task log"):
+        shop.charge.submit(2)
+    (tmp_path / "backup").rename(shop.directory / "log")
+    with own_writes() as write:
+        assert shop.charge.options(key="a").submit(3).was_new is True
+    assert (write.call_count, shop.orders()) == (0, Counter([3]))
 
 
 PROGRAM = """

@@ -80,7 +80,8 @@ class SimulatedWriter:
 
     def _serve(self) -> None:
         arrived, self._arrived = self._arrived, []
-        self._steps_left = self.random.randrange(len(arrived) + 1) if self._has_trouble(2) else -1
+        steps = self.random.choice((0, self.random.randint(1, len(arrived))))
+        self._steps_left = steps if self._has_trouble(3) else -1
         requests = [rounds.Request(submits, partial(self._answer, answer)) for submits, answer in arrived]
         try:
             rounds.serve_round(requests, self._commit_or_die)
