@@ -27,6 +27,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.powerloss import PowerLossRecorder, Recording
 from tests.support.real_cluster import RealCluster
 from tests.support.real_submit import heard_of
+from tests.support.shared_writer_suite import Programs
 
 HANDLERS = ("once", "reckon", "drift")
 OUTAGES = [(Loss.ALL, 0), (Loss.RANDOM, 1)]
@@ -47,14 +48,19 @@ def run_until_the_lights_go_out(
             stdout=out,
             env={**child_environment(), **recorded},
         )
+    programs = Programs(cluster)
     try:
+        programs.start("key", "key", "key", "key", env=recorded)  # single submits, through the shared writer
+        programs.use_writer(20)
         eventually(f"{effects} effects", lambda: len(cluster.sink.read()) >= effects)
     finally:
         # A node may be killed before its COMMIT is synced. After that only the watcher could see the new position.
         cluster.stop_watching()
         client.kill()
+        programs.kill()
         cluster.kill(*cluster.nodes)
         client.wait()
+    programs.acknowledged()
     for handler, ids, acknowledged in heard_of(heard):
         cluster.acknowledged(ids, handler, acknowledged)
     assert len(cluster.history.submitted) >= effects / 2

@@ -1,0 +1,38 @@
+"""Single submits through the shared writer of a real cluster: fault 44 of docs/internals/invariants.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support import shared_writer_suite as suite
+from tests.support.postgres import running_server
+from tests.support.real_cluster import RealCluster
+from tests.support.real_postgres import PostgresCluster, log_url
+
+
+@pytest.fixture(params=["embedded", pytest.param("postgresql", marks=pytest.mark.nightly)])
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealCluster]:
+    with ExitStack() as stack:
+        if request.param == "embedded":
+            cluster = stack.enter_context(RealCluster(tmp_path))
+        else:
+            server = stack.enter_context(running_server())
+            cluster = stack.enter_context(PostgresCluster(tmp_path, log_url(server.port)))
+        cluster.start()
+        cluster.wait_up()
+        yield cluster
+
+
+def test_each_task_takes_effect_once_though_the_writer_and_its_node_are_killed(cluster: RealCluster) -> None:
+    suite.the_writer_and_its_node_are_killed(cluster)
+
+
+@pytest.mark.nightly
+def test_a_key_is_stored_once_though_programs_of_the_last_release_submit_it_too(
+    cluster: RealCluster, tmp_path: Path
+) -> None:
+    suite.old_and_new_programs_submit_the_same_keys(cluster, tmp_path)
