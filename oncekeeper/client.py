@@ -101,9 +101,11 @@ class Stored(NamedTuple):
 
 
 class Client(TaskQueries, OwnedWrites):
-    """Safe for threads, and in a forked child. Opens the log and connections only when it needs them.
+    """Submits tasks by the names of their handlers, and asks about tasks. It is safe for threads and in a forked
+    child, and opens the log and connections only when it needs them.
 
-    ``cluster``: see find_cluster.
+    ``cluster`` is a data directory, or the addresses of nodes with commas between them. Without it, the client uses
+    the variable ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``timeout_s`` limits each request to a node.
     """
 
     def __init__(
@@ -151,7 +153,7 @@ class Client(TaskQueries, OwnedWrites):
         return found
 
     def before_fork(self) -> None:
-        """See oncekeeper/host/fork_safety.py."""
+        """Takes the lock, and closes the log's file. oncekeeper/host/fork_safety.py calls this, and says why."""
         self._lock.acquire()
         self._is_forking = True
         if self._log is not None:
@@ -202,7 +204,7 @@ class Client(TaskQueries, OwnedWrites):
         """Submits a task for the handler of this name. Only the worker checks the body against the handler's types.
         ``options`` mean the same as in ``Task.options``.
 
-        Raises the same errors as ``store``.
+        Raises the same errors as ``Task.submit``.
         """
         chosen = checked(lambda: self, **options)
         keys = () if chosen.key is None else (chosen.key,)

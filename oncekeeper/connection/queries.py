@@ -84,9 +84,11 @@ class TaskQueries:
             raise ClusterUnreachable(f"{names} did not answer, and may know more of these tasks")
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
+        """Returns what ``task`` does, and in ``story`` the sentences that `oncekeeper why` prints."""
         return self.request("GET", f"/v1/tasks/{_existing(task_id)}/why")
 
     def cancel(self, task_id: TaskId, running: bool = False) -> str:
+        """Does ``Handle.cancel`` for the task with this id, and returns its state."""
         answer = self.request(
             "POST",
             f"/v1/tasks/{_existing(task_id)}/cancel",
@@ -122,6 +124,7 @@ class TaskQueries:
         )
 
     def retry(self, task_id: TaskId) -> str:
+        """Does ``Handle.retry`` for the task with this id, and returns its state."""
         return str(self.request("POST", f"/v1/tasks/{_existing(task_id)}/retry").get("state", "waiting"))
 
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
