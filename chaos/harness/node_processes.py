@@ -23,7 +23,6 @@ from oncekeeper.node.cluster.spawning import spawn_node
 
 END_S_MAX = 60.0
 ASK_S = 1.0  # needed because a suspended node still accepts connections, but never answers
-OWN_STATUS = "/v1/status?local=1"
 
 
 class NodeProcesses:
@@ -140,12 +139,12 @@ class NodeProcesses:
 
     def roles(self) -> dict[str, tuple[str, int]]:
         """Returns the role and the term that each node reports, for all nodes that answer."""
-        found = {node: self.ask(node, OWN_STATUS) for node in self.names if self.is_running(node)}
+        found = {node: self.ask(node, "/v1/node") for node in self.names if self.is_running(node)}
         return {node: (str(one["role"]), int(one["term"])) for node, one in found.items() if one}
 
     def all_take_work(self, *nodes: str) -> bool:
         """Whether these nodes take work, or all that were started."""
-        answers = (self.ask(node, OWN_STATUS) for node in nodes or tuple(self.processes))
+        answers = (self.ask(node, "/v1/node") for node in nodes or tuple(self.processes))
         return all(each and each["takes_work"] for each in answers)
 
     # --- waiting ------------------------------------------------------------------------------------------------
@@ -172,7 +171,7 @@ class NodeProcesses:
                 if not self.is_running(node):
                     code = self.processes[node].returncode if node in self.processes else None
                     said = self.log_text(node)[-3000:]
-                    raise NotInTime(f"{node} ended with code {code} while it should take work: {said}")
+                    raise NotInTime(f"{node} ended with code {code} instead of starting: {said}")
             return self.all_take_work(*wanted)
 
         eventually(f"{', '.join(wanted)} take work", are_up, seconds or self.wait_s)

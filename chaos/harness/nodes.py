@@ -14,7 +14,7 @@ from typing import Any
 
 import oncekeeper
 from oncekeeper.chaos.harness.network_faults import NetworkFaults
-from oncekeeper.chaos.harness.node_processes import OWN_STATUS, NodeProcesses
+from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.toxiproxy import Toxiproxy
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording import events as h
@@ -190,7 +190,7 @@ class Nodes(NodeProcesses):
             if not self.is_running(node):
                 answer = None
             else:
-                answer = self.ask(node, OWN_STATUS, 0.5)
+                answer = self.ask(node, "/v1/status?local=1", 0.5)
                 self._look_at_memory(node)
             term = int(answer["term"]) if answer and answer["role"] == "leader" else 0
             if term != led:
