@@ -301,7 +301,7 @@ PLANTS = (
             "    if word.fact is Fact.NEVER_STARTED and suspect.testified:",
             "if False:",
         ),
-        {"fault": "judge comes back"},
+        {"fault": "witness comes back"},
     ),
     Plant(
         "copied-journals-believed",
