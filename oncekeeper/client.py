@@ -521,6 +521,8 @@ class Client(TaskQueries, OwnedWrites):
         )
 
     def _connection(self) -> ApiClient:
+        if self.cluster.directory is None and (http := self._http) is not None:
+            return http  # its addresses never change
         with fork_safety.none_meanwhile():
             # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
             from oncekeeper.connection.api_client import ApiClient

@@ -15,7 +15,8 @@ Q = TypeVar("Q")
 A = TypeVar("A")
 
 SHARED_MAX = 256  # requests in one call
-COMPANY_S = 0.002  # how long a request waits for others
+COMPANY_S = 0.001  # how long a request waits for each other one that is expected
+COMPANY_S_MAX = 0.006
 OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 
@@ -47,7 +48,7 @@ class SharedCalls(Generic[Q, A]):
         if self._running is not None:
             self._timer = loop.call_later(OVERDUE_S, self._begin)
         elif len(self._waiting) < self._expected:
-            self._timer = loop.call_later(COMPANY_S, self._begin)
+            self._timer = loop.call_later(min(COMPANY_S * self._expected, COMPANY_S_MAX), self._begin)
         else:
             self._timer = loop.call_soon(self._begin)  # more may come in this turn of the event loop
 

@@ -88,6 +88,10 @@ async def submit(
     With ``bulk`` an error names the task too: ``tasks[3].handler`` instead of ``handler``.
     """
     await check_messages(node, messages, bulk=bulk)
+    if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
+        assert only.id is not None
+        await _append(node, messages, (only.id,))
+        return Submitted([only.id], 0)
     await _check_ids(node, messages, bulk)
     _check_order(messages, bulk)
     await _check_after(node, messages, bulk)
@@ -100,6 +104,13 @@ async def submit(
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     return Submitted(ids, duplicates)
+
+
+def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
+    """Whether the other steps of ``submit`` would find nothing, and add nothing. Clients mostly send such tasks."""
+    if not isinstance(message.id, int) or message.after or not message.submitted_ms:
+        return False
+    return node.ledger.describe(message.id).state == "new"
 
 
 async def check_messages(node: NodeApi, messages: Sequence[Message], *, bulk: bool = False) -> None:
@@ -146,8 +157,9 @@ async def _check_ids(node: NodeApi, messages: Sequence[Message], bulk: bool) -> 
     if not given:
         return
     numbers: list[TaskId] = [number for _, number in given]
-    if _first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers)) is not None:
-        await fresh(node)  # another node may have allocated the id a moment ago
+    if _first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers)) is None:
+        return
+    await fresh(node)  # another node may have allocated the id a moment ago
     number = _first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers))
     if number is not None:
         at = next(place for place, other in given if other == number)

@@ -4,19 +4,20 @@ It uses ``http.client`` and not a client library, because a program that submits
 Connections are kept for the next requests.
 
 ``http.client`` reads headers with the parser for e-mail, which takes longer than all the rest of a submit. So this
-module writes requests itself, and reads the plain answers that nodes give. ``http.client`` makes the connections,
+module writes requests itself, and reads the short answers that nodes give. ``http.client`` makes the connections,
 and reads all other answers, such as those of some proxies.
 """
 
 from __future__ import annotations
 
 import http.client
+import io
 import re
 import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -27,6 +28,8 @@ IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
 """If a node takes longer to accept a connection, the others are asked first. Its machine may be gone."""
 
+_FIRST_BYTES = 16 * 1024
+_decode = msgspec.json.Decoder(dict[str, Any]).decode
 _PATH = re.compile(r"[!-~]+")
 _HEAD = re.compile(rb"HTTP/1\.1 ([2-5]\d\d) .*?\r\n\r\n", re.DOTALL)
 _LENGTH = re.compile(rb"\r\ncontent-length: (\d{1,7})\r\n")
@@ -49,6 +52,8 @@ class Reply(NamedTuple):
     def document(self, float_hook: Callable[[str], Any] | None = None) -> dict[str, Any]:
         """Returns the answer. Raises ValueError if it is no JSON object."""
         try:
+            if float_hook is None:
+                return _decode(self.content)
             return msgspec.json.Decoder(dict[str, Any], float_hook=float_hook).decode(self.content)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise ValueError(f"answered {self.status}, and no JSON object: {error}") from error
@@ -112,6 +117,9 @@ class ApiClient:
                 if reply.status < 500:
                     raise Refused(f"{node} {error}", reply.status) from error
                 answer = {"error": str(error)}  # of a proxy, for example
+            if reply.status < 400:
+                self._first = number
+                return answer
             text = str(answer.get("error") or answer)
             if reply.status >= 500:
                 # With status 503 the node did not carry out the request. With any other it may have.
@@ -119,8 +127,6 @@ class ApiClient:
                 failures.append(f"{node}: {text}")
                 continue
             self._first = number
-            if reply.status < 400:
-                return answer
             refused = UnknownTask if reply.status == 404 else Refused
             if maybe and method != "GET" and reply.status in (404, 409):
                 # Such as "nothing to retry", because our own first request has retried it.
@@ -208,18 +214,32 @@ class ApiClient:
 
 def _read_reply(sock: socket.socket, method: str) -> tuple[Reply, bool]:
     """Returns the answer, and whether the connection can be used again."""
-    with http.client.HTTPResponse(sock, method=method) as response:
-        head = _HEAD.match(response.fp.peek())
-        headers = head[0].lower() if head else b""
+    first = sock.recv(_FIRST_BYTES)
+    if head := _HEAD.match(first):
+        headers, content = head[0].lower(), first[head.end() :]
         length = _LENGTH.search(headers)
-        if head is None or length is None or method == "HEAD" or _NOT_PLAIN.search(headers):
-            response.begin()
-            return Reply(response.status, response.read()), not response.will_close
-        size = int(length[1])
-        content = response.fp.read(head.end() + size)[head.end() :]
-        if len(content) < size:
-            raise http.client.IncompleteRead(content, size - len(content))
-        return Reply(int(head[1]), content), True
+        if length and int(length[1]) == len(content) and not _NOT_PLAIN.search(headers):
+            return Reply(int(head[1]), content), True
+    with http.client.HTTPResponse(cast(socket.socket, _Answer(first, sock)), method=method) as response:
+        response.begin()
+        return Reply(response.status, response.read()), not response.will_close
+
+
+class _Answer(io.RawIOBase):
+    """Stands for a socket of which the ``first`` bytes were read already."""
+
+    def __init__(self, first: bytes, sock: socket.socket) -> None:
+        self._first = io.BytesIO(first)
+        self._sock = sock
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._first.readinto(buffer) or self._sock.recv_into(buffer)
 
 
 def _open_one(idle: list[http.client.HTTPConnection]) -> http.client.HTTPConnection | None:

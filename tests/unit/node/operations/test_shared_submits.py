@@ -104,6 +104,7 @@ async def test_nobody_is_answered_before_the_sync_and_those_that_came_meanwhile_
 
 async def test_a_lone_client_waits_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_calls, "COMPANY_S", 600)
+    monkeypatch.setattr(shared_calls, "COMPANY_S_MAX", 600)
     it = Parts()
     for number in (1, 2, 3):
         await asyncio.wait_for(it.append(task(number)), 60)
