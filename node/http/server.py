@@ -17,7 +17,10 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import cache, partial
+from typing import cast
 
+import msgspec
 from aiohttp import web
 
 from oncekeeper.connection.discovery import ROLES, role_token
@@ -40,6 +43,9 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
+from oncekeeper.node.http.shortcut import Shortcut, ShortSubmit
+from oncekeeper.node.http.submit import NDJSON, ROUNDS, Origin, submit_body
+from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
@@ -51,6 +57,7 @@ _log = logging.getLogger("oncekeeper.http")
 
 STRANGERS = StrangerLimits(unheard_ms=5000, heard_ms=5000)
 STOP_S = 2.0  # how long a stopping server lets answers finish
+_SUBMIT = next(route for route in ROUTES if route.name == "submit")
 
 
 class HttpServer:
@@ -71,6 +78,9 @@ class HttpServer:
         self._hosts = also_hosts | {address.host, "localhost"}
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
+        self._blocks = IdBlocks()
+        self._rounds = SubmitRounds()
+        self._is_stopping = False
 
     async def start(self) -> int:
         """Starts to listen, and returns the port. Port 0 of the address means any free one.
@@ -78,13 +88,14 @@ class HttpServer:
         app = self._app()
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=STOP_S)
         await runner.setup()
-        assert runner.server is not None
+        usual = runner.server
+        assert usual is not None
         context = self._tls.http_server if self._tls else None
 
         def refused(reason: str) -> None:
             app[REFUSED][reason] += 1
 
-        listener = Listener(runner.server, refused, STRANGERS, context)
+        listener = Listener(lambda: Shortcut(usual(), self._take_short), refused, STRANGERS, context)
         try:
             port = await listener.start(self._address.host, self._address.port)
         except OSError:
@@ -96,6 +107,8 @@ class HttpServer:
     async def stop(self) -> None:
         if self._listener is not None:
             self._listener.close()
+        self._is_stopping = True
+        await self._rounds.finish(STOP_S)  # aiohttp takes the connections in the shortcut for idle
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
@@ -103,7 +116,8 @@ class HttpServer:
     def _app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
         app[REFUSED] = self._tls.http_refused if self._tls else Counter()
-        app[BLOCKS] = IdBlocks()
+        app[BLOCKS] = self._blocks
+        app[ROUNDS] = self._rounds
         for route in ROUTES:
             serve = self._serve(route)
             app.router.add_route(route.method, route.path, serve, name=route.name)
@@ -113,12 +127,10 @@ class HttpServer:
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:
         signature = HandlerSignature(route)
-        allowed = {ADMIN} | {role for role, may in ROLES.items() if set(may) & set(route.may.split())}
 
         async def serve(request: web.Request) -> web.Response:
-            if route.path != HEALTH and request[ROLE] not in allowed:
-                needed = " or ".join([*route.may.split(), ADMIN])
-                raise ApiError(403, f"the role of this token is {request[ROLE]}; this needs {needed}")
+            if route.path != HEALTH:
+                _check_role(route, request[ROLE])
             return reply(await route.handler(**await signature.read(self._node, request)))
 
         return serve
@@ -131,7 +143,10 @@ class HttpServer:
         response = await self._answer(request, handler)
         route = request.match_info.route.name or "none"
         self._node.counts.answered(route, response.status, time.perf_counter() - began)
-        if self._listener is not None and self._listener.is_stranger(request.transport):
+        is_stranger = self._listener is not None and self._listener.is_stranger(request.transport)
+        if (transport := request.transport) is not None and not transport.is_closing():
+            cast(Shortcut, transport.get_protocol()).was_answered(is_proven=not is_stranger)
+        if is_stranger:
             # Only the number of connections without a token is limited. So each of them gets only one answer.
             response.force_close()
         return response
@@ -140,52 +155,52 @@ class HttpServer:
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         try:
-            self._check_host(request)
+            self._check_host(request.headers.get("Host", ""))
             request[WHO] = ""
             if request.path != HEALTH:
-                request[WHO], request[ROLE] = self._holder_of(request)
+                request[WHO], request[ROLE] = self._holder_of(request.headers.get("Authorization", ""))
                 if self._listener is not None:
                     self._listener.proven(request.transport)
             return await handler(request)
-        except ApiError as error:
-            return _error_response(error)
-        except NoCursor as error:
-            return _error_response(ApiError(400, str(error), "after"))
-        except RefusedCode as error:
-            return _error_response(
-                ApiError(403 if error.field == "signature" else 409, str(error), error.field)
-            )
-        except ConfigError as error:
-            return _error_response(ApiError(400, str(error), error.field))
-        except (Unavailable, LogUnusable, Unsent) as error:
-            return _error_response(ApiError(503, str(error), unknown=False))
-        except (OutcomeUnknown, UnknownAppend) as error:
-            return _error_response(ApiError(504, str(error), unknown=True))
-        except web.HTTPException as error:
-            # An error of aiohttp: 404 or 405 from its router, or 400 from its parser.
-            response = _error_response(
-                ApiError(error.status, f"{request.method} {cut(request.path, 200)}: {error.reason}")
-            )
-            if "Allow" in error.headers:
-                response.headers["Allow"] = error.headers["Allow"]
-            return response
-        except Exception:  # noqa: BLE001 - a bug must end only this request, not the node; it is logged
-            _log.exception("%s %s failed", request.method, request.path)
-            return _error_response(
-                ApiError(500, "this is a fault of the node; its log tells more", unknown=True)
-            )
+        except Exception as error:  # noqa: BLE001 - a bug must end only this request, not the node; it is logged
+            return _response_to(error, request.method, request.path)
 
-    def _check_host(self, request: web.Request) -> None:
-        host = request.headers.get("Host", "")
+    # --- the shortcut (node/http/shortcut.py) ---------------------------------------------------------------------
+
+    def _take_short(self, submit: ShortSubmit) -> bool:
+        if not self._is_stopping:
+            self._rounds.start(partial(self._answer_short, submit))
+        return not self._is_stopping
+
+    async def _answer_short(self, submit: ShortSubmit) -> None:
+        answer: bytes | web.Response
+        try:
+            self._check_host(submit.host)
+            who, role = self._holder_of(submit.authorization)
+            _check_role(_SUBMIT, role)
+            origin = Origin(who, submit.connection.remote)
+            answer = msgspec.json.encode(
+                await submit_body(self._node, self._blocks, submit.body, NDJSON, origin)
+            )
+            status = 200
+        except Exception as error:  # noqa: BLE001 - as in _answer
+            answer = _response_to(error, _SUBMIT.method, _SUBMIT.path)
+            status = answer.status
+        self._node.counts.answered(_SUBMIT.name, status, time.perf_counter() - submit.began_s)
+        submit.connection.answer(answer)
+
+    # --- who asks -------------------------------------------------------------------------------------------------
+
+    def _check_host(self, host: str) -> None:
         is_ipv6 = host.startswith("[") and "]" in host
         name = host.partition("]")[0].strip("[") if is_ipv6 else host.partition(":")[0]
         if name in self._hosts or is_loopback(name):
             return
         raise ApiError(400, f"Host: {quoted(name)} is not a name of this node", "Host")
 
-    def _holder_of(self, request: web.Request) -> tuple[str, str]:
+    def _holder_of(self, authorization: str) -> tuple[str, str]:
         """Returns the person or program that has this token, and its role. The tokens of roles belong to nobody."""
-        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        scheme, _, given = authorization.partition(" ")
         text = given.strip()
         if scheme.lower() == "bearer":
             token = text.encode(errors="replace")
@@ -201,6 +216,46 @@ class HttpServer:
         raise ApiError(
             401, "Authorization: must be 'Bearer TOKEN' with this cluster's token", "Authorization"
         )
+
+
+@cache
+def _roles_for(may: str) -> frozenset[str]:
+    return frozenset({ADMIN} | {role for role, words in ROLES.items() if set(words) & set(may.split())})
+
+
+def _check_role(route: Route, role: str) -> None:
+    if role not in _roles_for(route.may):
+        needed = " or ".join([*route.may.split(), ADMIN])
+        raise ApiError(403, f"the role of this token is {role}; this needs {needed}")
+
+
+def _response_to(error: Exception, method: str, path: str) -> web.Response:
+    match error:
+        case ApiError():
+            return _error_response(error)
+        case NoCursor():
+            return _error_response(ApiError(400, str(error), "after"))
+        case RefusedCode():
+            return _error_response(
+                ApiError(403 if error.field == "signature" else 409, str(error), error.field)
+            )
+        case ConfigError():
+            return _error_response(ApiError(400, str(error), error.field))
+        case Unavailable() | LogUnusable() | Unsent():
+            return _error_response(ApiError(503, str(error), unknown=False))
+        case OutcomeUnknown() | UnknownAppend():
+            return _error_response(ApiError(504, str(error), unknown=True))
+        case web.HTTPException():
+            # An error of aiohttp: 404 or 405 from its router, or 400 from its parser.
+            response = _error_response(ApiError(error.status, f"{method} {cut(path, 200)}: {error.reason}"))
+            if "Allow" in error.headers:
+                response.headers["Allow"] = error.headers["Allow"]
+            return response
+        case _:
+            _log.error("%s %s failed", method, path, exc_info=error)
+            return _error_response(
+                ApiError(500, "this is a fault of the node; its log tells more", unknown=True)
+            )
 
 
 def _error_response(error: ApiError) -> web.Response:

@@ -7,8 +7,9 @@ import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import Mapping
+from functools import partial
 from itertools import count, islice
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -30,11 +31,13 @@ from oncekeeper.message.envelope import (
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
-from oncekeeper.node.operations.submit import IDS_MAX, allocate, submit, wrong_field
+from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
+from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, submit, wrong_field
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import why_no_json
 
+ROUNDS: web.AppKey[SubmitRounds] = web.AppKey("rounds")
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft
 PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
@@ -88,6 +91,19 @@ class SubmitQuery(Query):
     ] = False
 
 
+class Origin(NamedTuple):
+    """Where a request comes from. ``who``: the person or program whose key it has; "" for another token."""
+
+    who: str
+    remote: str | None
+    agent: str = ""
+
+    def name(self) -> str:
+        agent = cut(self.agent, 80)
+        told = f" ({agent})" if agent.isprintable() and agent else ""
+        return self.who or f"HTTP from {self.remote or 'somewhere'}{told}"
+
+
 async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) -> SubmitAnswer:
     """Submit tasks
 
@@ -102,29 +118,35 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     raw = await read_bytes(
         request, BODY_BYTES_MAX, lambda some: asyncio.to_thread(_check_count, request.content_type, some)
     )
+    origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
+    work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin)
+    return await (request.app[ROUNDS].run(work) if len(raw) <= SMALL_BYTES else work())
+
+
+async def submit_body(
+    node: NodeApi, blocks: IdBlocks, raw: bytes, content_type: str, origin: Origin
+) -> SubmitAnswer:
     queues = {name: info.queue for name, info in node.handlers.items()}
     if len(raw) > PARSED_HERE_BYTES:
-        messages, bulk = await asyncio.to_thread(read_messages, request, raw, queues)
+        messages, bulk = await asyncio.to_thread(read_messages, raw, content_type, origin, queues)
     else:
-        messages, bulk = read_messages(request, raw, queues)
+        messages, bulk = read_messages(raw, content_type, origin, queues)
     now_ms = wall_ms()
     past = sum(0 < message.due_ms <= now_ms for message in messages)
-    ids, duplicates = await submit(node, request.app[BLOCKS], messages, bulk=bulk)
+    ids, duplicates = await submit(node, blocks, messages, bulk=bulk)
     return SubmitAnswer(id_texts(ids), duplicates, past or UNSET)
 
 
-def read_messages(request: web.Request, raw: bytes, queues: Mapping[str, str]) -> tuple[list[Message], bool]:
+def read_messages(
+    raw: bytes, content_type: str, origin: Origin, queues: Mapping[str, str]
+) -> tuple[list[Message], bool]:
     """Returns the tasks of a request, and whether it was in a format for many tasks.
 
     ``queues``: the queue of each handler.
     """
-    parts, bulk = _parts(request.content_type, raw)
+    parts, bulk = _parts(content_type, raw)
     if not parts:
         raise ApiError(400, "tasks: there is none", "tasks")
-    agent = cut(request.headers.get("User-Agent", ""), 80)
-    sender = f"HTTP from {request.remote or 'somewhere'}" + (
-        f" ({agent})" if agent.isprintable() and agent else ""
-    )
     messages: list[Message] = []
     now_ms = wall_ms()
     for at, part in enumerate(parts):
@@ -133,7 +155,7 @@ def read_messages(request: web.Request, raw: bytes, queues: Mapping[str, str]) -
             message = validate_message(part, queues)
             check_nesting(message.body)
         except InvalidTask as error:
-            mistake = _mistake(bytes(part), request.content_type) if error.field == "message" else ""
+            mistake = _mistake(bytes(part), content_type) if error.field == "message" else ""
             raise wrong_field(at, bulk, error.field, mistake or error.rule) from None
         if message.due_ms > now_ms + DUE_MS_MAX:
             raise wrong_field(at, bulk, "due", DUE_RULE)
@@ -141,8 +163,8 @@ def read_messages(request: web.Request, raw: bytes, queues: Mapping[str, str]) -
             raise wrong_field(at, bulk, "then", f"must be one of {', '.join(THENS)}, not {ENQUEUED!r}")
         if message.attempt != 1:
             raise wrong_field(at, bulk, "attempt", f"must be 1 for a new task, not {message.attempt}")
-        if request[WHO] or not message.submitted_by:
-            message = msgspec.structs.replace(message, submitted_by=request[WHO] or sender)
+        if origin.who or not message.submitted_by:
+            message = msgspec.structs.replace(message, submitted_by=origin.name())
         messages.append(message)
     return messages, bulk
 

@@ -1,8 +1,7 @@
 """Lets requests that arrive together share one call, such as a commit or a question to a worker.
 
 Such a call costs about the same for one request as for fifty. So only one runs at a time, and the requests that
-arrive meanwhile share the next. A client mostly sends its next request when it has got an answer. So the next call
-also waits a moment for as many requests as were here at the end of the last one. A lone client never waits.
+arrive meanwhile share the next.
 """
 
 from __future__ import annotations
@@ -22,9 +21,15 @@ OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 class SharedCalls(Generic[Q, A]):
     """``call`` gets the questions of several requests, and returns an answer or an error for each. If it raises,
-    all of them get that error."""
+    all of them get that error. ``company`` says after each call for how many requests the next one waits a moment.
+    """
 
-    def __init__(self, call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]]) -> None:
+    def __init__(
+        self,
+        call: Callable[[list[Q]], Awaitable[Sequence[A | Exception]]],
+        company: Callable[[], int] = lambda: 1,
+    ) -> None:
+        self._company = company
         self._call = call
         self._waiting: list[tuple[Q, asyncio.Future[A]]] = []
         self._expected = 1  # how many requests the next call waits for
@@ -32,13 +37,13 @@ class SharedCalls(Generic[Q, A]):
         self._running: asyncio.Task[None] | None = None  # the call that holds up the next one
         self._timer: asyncio.Handle | None = None  # begins the next call
 
-    async def ask(self, question: Q) -> A:
-        """Returns the answer. If the caller is cancelled, its question is asked nevertheless."""
+    def ask(self, question: Q) -> asyncio.Future[A]:
+        """Returns the future of the answer. If it is cancelled, the question is asked nevertheless."""
         answer: asyncio.Future[A] = asyncio.get_running_loop().create_future()
         self._waiting.append((question, answer))
         if len(self._waiting) == 1 or (len(self._waiting) == self._expected and self._running is None):
             self._plan()
-        return await answer
+        return answer
 
     def _plan(self) -> None:
         """Decides when the next call begins."""
@@ -76,13 +81,13 @@ class SharedCalls(Generic[Q, A]):
         finally:
             for _, answer in sharing:
                 answer.cancel()  # only if it has no outcome: the node stops
-            self._end(len(sharing))
+            self._end()
 
-    def _end(self, count: int) -> None:
+    def _end(self) -> None:
         ended = asyncio.current_task()
         self._calls.discard(ended)
         if ended is self._running:
             self._running = None
-            self._expected = min(SHARED_MAX, count + len(self._waiting))
+            self._expected = min(SHARED_MAX, self._company())
             if self._waiting:
                 self._plan()

@@ -99,10 +99,10 @@ async def submit(
     ids = [message.id for message in with_ids if message.id is not None]
     try:
         in_log = await _in_log(node, with_ids)
-        new, duplicates = _without_known(node, with_ids, in_log)
-        await _append(node, new, ids)
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
+    new, duplicates = _without_known(node, with_ids, in_log)
+    await _append(node, new, ids)
     return Submitted(ids, duplicates)
 
 
@@ -293,6 +293,8 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
         if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
             await node.with_log(partial(_check_large, batches_of(large)))
         await node.append(batches_of(messages))
+    except KeyConflict as error:
+        raise ApiError(409, str(error), "key") from error
     except TooLarge as error:
         raise ApiError(413, f"body: {error}", "body") from error
     except Unsent as error:

@@ -34,7 +34,7 @@ from oncekeeper.message.envelope import (
 )
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.http.requests import read_body
-from oncekeeper.node.http.submit import IdsBody, read_messages
+from oncekeeper.node.http.submit import IdsBody, Origin, read_messages
 from oncekeeper.node.http.suspects import RulingBody
 from oncekeeper.node.pools.evidence import MANIFEST, Manifest, read_testimony, weigh
 from oncekeeper.raft import messages as wire
@@ -268,25 +268,13 @@ def read_and_write_task(data: bytes) -> None:
             assert decode_task(encode_task(batch)).ids == batch.ids
 
 
-class Posted:
-    """As much of a request as the readers look at."""
-
-    def __init__(self, content_type: str = "application/json") -> None:
-        self.content_type = content_type
-        self.headers = {"User-Agent": "fuzz"}
-        self.remote = "127.0.0.1"
-
-    def __getitem__(self, key: object) -> str:
-        return ""
-
-
 def submit_json(data: bytes) -> None:
-    messages, _ = read_messages(cast(Any, Posted()), data, {})
+    messages, _ = read_messages(data, "application/json", Origin("", "127.0.0.1", "fuzz"), {})
     write_out(messages)
 
 
 def submit_lines(data: bytes) -> None:
-    messages, _ = read_messages(cast(Any, Posted("application/x-ndjson")), data, {})
+    messages, _ = read_messages(data, "application/x-ndjson", Origin("", "127.0.0.1", "fuzz"), {})
     write_out(messages)
 
 

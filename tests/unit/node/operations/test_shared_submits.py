@@ -14,6 +14,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import Unavailable
+from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.operations import shared_calls
 from oncekeeper.node.operations.shared_submits import SMALL_TASKS, SharedSubmits, WrongBody
 
@@ -102,13 +103,29 @@ async def test_nobody_is_answered_before_the_sync_and_those_that_came_meanwhile_
     assert (it.commits, sum(it.log.ends().values())) == ([1, 3], 4)
 
 
-async def test_a_lone_client_waits_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_round_waits_for_the_clients_of_the_last_one_but_a_lone_client_for_nobody(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def client(*numbers: int) -> None:
+        async def serve() -> None:
+            await it.shared.append([task(numbers[0])])
+            if numbers[1:]:
+                # The first client is back before the round has ended, and the second one long after that.
+                asyncio.get_running_loop().call_later(0.02 * (numbers[0] > 20), client, *numbers[1:])
+
+        rounds.start(serve)
+
     monkeypatch.setattr(shared_calls, "COMPANY_S", 600)
     monkeypatch.setattr(shared_calls, "COMPANY_S_MAX", 600)
-    it = Parts()
-    for number in (1, 2, 3):
-        await asyncio.wait_for(it.append(task(number)), 60)
-    assert it.commits == [1, 1, 1]
+    it, rounds = Parts(), SubmitRounds()
+    client(1, 2, 3)
+    await it.until_commits(3)
+    await rounds.finish(60)
+    client(11, 12, 13)
+    client(21, 22, 23)
+    await it.until_commits(6)
+    await rounds.finish(60)
+    assert it.commits == [1, 1, 1, 2, 2, 2]
 
 
 async def test_a_request_with_a_conflicting_key_stores_nothing_and_fails_alone() -> None:
