@@ -32,7 +32,7 @@ def test_each_task_takes_effect_once_though_the_writer_and_its_node_are_killed(c
 
 
 @pytest.mark.nightly
-def test_a_key_is_stored_once_though_programs_of_the_last_release_submit_it_too(
+def test_a_key_is_new_once_and_runs_once_though_programs_of_the_last_release_submit_it_too(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
     suite.old_and_new_programs_submit_the_same_keys(cluster, tmp_path)

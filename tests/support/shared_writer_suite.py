@@ -15,7 +15,7 @@ from typing import Any
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
-from oncekeeper.dedup.ids import parse_id
+from oncekeeper.dedup.ids import id_text, parse_id
 from tests.support.real_cluster import RealCluster
 from tests.support.releases import LAST, check_out
 
@@ -138,4 +138,8 @@ def old_and_new_programs_submit_the_same_keys(cluster: RealCluster, folder: Path
         programs.end()
     assert {line["by_writer"] for line in programs.told()[0]} == {0}
     judge(cluster, programs)
-    assert set(Counter(each.id for each in cluster.history.placed).values()) == {1}
+    # The last release also appends a task whose key it finds. No other key may be in the log twice.
+    lines = [(number, line) for number, lines in enumerate(programs.told()) for line in lines]
+    firsts = Counter({line["ids"][0] for _, line in lines})
+    again = Counter(line["ids"][0] for number, line in lines if number == 0 and line.get("was_new") is False)
+    assert Counter(id_text(each.id) for each in cluster.history.placed) == firsts + again
