@@ -82,7 +82,7 @@ class Turns:
                 rows.append((partition, batch))
                 continue
             rows += assign((batch,), self.partitions, self.turn)
-            if batch.ids.runs:
+            if rows:
                 self.turn = (rows[-1][0] + 1) % self.partitions
         return rows
 
