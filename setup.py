@@ -71,7 +71,7 @@ class BuildWithFormerModules(build_py):
         for old, new in MOVED_MODULES.items():
             file = Path(self.build_lib, *old.split(".")).with_suffix(".py")
             file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(f"from {new} import *\n")
+            file.write_text(f"# Moved.\nfrom {new} import *\n")  # node/cluster/build.py knows this comment
         Path(self.build_lib, "oncekeeper-former.pth").write_text("oncekeeper/former\n")
 
 

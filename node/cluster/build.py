@@ -10,6 +10,8 @@ import oncekeeper
 
 NOT_OURS = frozenset({"__pycache__", "former", "node_modules"})
 """Folders that Python, setup.py and npm make. Without them a checkout and its wheel are the same build."""
+FORWARDS = b"# Moved."
+"""Begins each module that setup.py adds under a former name."""
 
 
 def installed_build(package: Path = Path(oncekeeper.__file__).parent) -> str:
@@ -20,7 +22,7 @@ def installed_build(package: Path = Path(oncekeeper.__file__).parent) -> str:
     for folder, folders, files in os.walk(package, followlinks=True):
         folders[:] = sorted(set(folders) - NOT_OURS)
         for file in (Path(folder, name) for name in sorted(files) if name.endswith(".py")):
-            if file.is_file():  # an editor's lock is a link to nowhere
-                source = file.read_bytes()
+            # An editor's lock is a link to nowhere.
+            if file.is_file() and not (source := file.read_bytes()).startswith(FORWARDS):
                 digest.update(b"%s %d\n%s" % (bytes(file.relative_to(package)), len(source), source))
     return digest.hexdigest()[:12]

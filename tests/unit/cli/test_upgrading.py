@@ -98,7 +98,8 @@ def test_a_build_changes_with_the_code_and_not_with_what_tools_leave_beside_it(t
         return installed_build(tmp_path / name)
 
     code = {"a.py": "x = 1", "node/b.py": ""}
-    assert build("plain", code) == build("used", code | {"__pycache__/a.pyc": "", "former/cli.py": ""})
+    left = {"__pycache__/a.pyc": "", "former/cli.py": "", "api.py": "# Moved.\nfrom a import *"}
+    assert build("plain", code) == build("used", code | left)
     others = [build("edited", code | {"node/b.py": "y = 2"}), build("moved", {"a.py": "x = 1", "b.py": ""})]
     assert len({build("plain", code), *others}) == 3
 
