@@ -1,6 +1,6 @@
 """The messages between the coordinator and the worker pools.
 
-Work is handed over in batches and reported in batches. A ``Work`` has neighbouring tasks of one claim, with the
+Work is handed over in batches and reported in batches. A ``Work`` has tasks of one claim, with the
 same handler, fence and attempt. Positions inside a Work are 0 .. len(bodies) - 1, in the order of its ids.
 """
 

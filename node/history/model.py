@@ -51,7 +51,7 @@ GAVE_UP = (Ending.DEAD, Ending.DOUBT)
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """Neighbouring tasks of one claim that ended in the same way. Times are milliseconds since the epoch by the
+    """Tasks of one claim that ended in the same way. Times are milliseconds since the epoch by the
     clock of the node that ran them; 0 is unknown."""
 
     ids: Ids
