@@ -257,6 +257,10 @@ class Coordinator:
         """The number of the newest proposal without an answer, for ``answered_up_to``."""
         return max(self._claimer.tickets, default=0)
 
+    def forwarding(self) -> set[TaskSlice]:
+        """Returns the delayed tasks that were due, and are on their way to a node that serves their queue."""
+        return {piece for piece in self._state.forwarding.pieces() if piece.batch.due_ms}
+
     def answered_up_to(self, ticket: int) -> bool:
         """Whether the ledger has answered all proposals up to this one."""
         return min(self._claimer.tickets, default=ticket + 1) > ticket

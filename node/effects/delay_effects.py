@@ -138,7 +138,12 @@ class DelayEffects:
         self._feed(m.DelaysChanged(partitions))
         ticket, writing = self._coordinator.newest_ticket, frozenset(self._writing)
         until_ms = self._clock.monotonic_ms() + timeout_ms
-        while not self._coordinator.answered_up_to(ticket) or not self._writing.isdisjoint(writing):
+        moving = self._coordinator.forwarding()
+        while (
+            not self._coordinator.answered_up_to(ticket)
+            or not self._writing.isdisjoint(writing)
+            or moving & self._coordinator.forwarding()
+        ):
             if self._clock.monotonic_ms() > until_ms:
                 return False
             await asyncio.sleep(POLL_MS / 1000)

@@ -48,7 +48,7 @@ from oncekeeper.log.delay_port import (
     has_no_time,
     store_of,
 )
-from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import Fetched, KeyedLog, Located, MovableLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
@@ -264,8 +264,11 @@ class Rescheduler:
                 return Untold(silent)  # they cannot start the task before the hold has run out
             # A task that was claimed before may be a dead letter that was retried, and then it is in its queue.
             may_stand_in_queue = kept.takes_turn or self._ledger.describe(task_id).fence > 0
-            waits_for_it = not may_stand_in_queue or await self._with_log(
-                lambda log: waits_for(log, task_id, due_ms, self._wall_ms())
+            waits_for_it = await self._with_log(
+                lambda log: (
+                    not (may_stand_in_queue or _was_forwarded(log, task_id))
+                    or waits_for(log, task_id, due_ms, self._wall_ms())
+                )
             )
             late = await hold.give_back()
         except (Unavailable, Unsent, LogUnusable) as error:
@@ -444,6 +447,12 @@ def _in_queue(log: TaskLog, task_id: TaskId, rows: list[Delayed]) -> list[Locate
         for row in rows
     )
     return [] if retries else copies
+
+
+def _was_forwarded(log: TaskLog, task_id: TaskId) -> bool:
+    """Whether the task was due on a node that does not serve its queue. That node appends it elsewhere at once, but
+    deletes its row only later (node/coordinator/forwarder.py)."""
+    return isinstance(log, MovableLog) and bool(_in_queue(log, task_id, []))
 
 
 def waits_for(log: TaskLog, task_id: TaskId, due_ms: int, wall_ms: int) -> bool:
