@@ -114,7 +114,7 @@ RUNS = {
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
     "reschedule is cut short": (
         RunOptions(fault="reschedule is cut short"),
-        3,
+        8,
         {"reschedule moved", "reschedule refused"},
     ),
 }
