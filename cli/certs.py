@@ -123,7 +123,8 @@ def renew(
     authority: Annotated[
         Step,
         Option(
-            help="To replace the authority: trust, then use, then only. Or now, while all nodes are down."
+            help="To replace the authority, run the steps `trust`, `use` and `only` in turn, or `now` while "
+            "all nodes are down."
         ),
     ] = Step.KEEP,
     dir: DirOption = None,

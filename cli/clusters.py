@@ -70,7 +70,7 @@ HostOption = Annotated[
 
 @cluster_app.command("up")
 def up(
-    nodes: Annotated[int | None, Option(help="How many; 3 for a new directory.")] = None,
+    nodes: Annotated[int | None, Option(help="How many nodes; by default 3 in a new directory.")] = None,
     app: AppOption = None,
     app_dir: AppDirOption = None,
     log: LogOption = None,

@@ -32,7 +32,7 @@ def console(
     person: Annotated[
         str | None, Option("--for", help="The person whom the link signs in; by default your user name.")
     ] = None,
-    view: Annotated[bool, Option("--view", help="The link is for looking only.")] = False,
+    view: Annotated[bool, Option("--view", help="The link gives read-only access.")] = False,
     listen: Annotated[
         str | None, Option(help="HOST:PORT; by default 127.0.0.1:8300, or the next free port.")
     ] = None,

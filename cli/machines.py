@@ -122,7 +122,7 @@ def invite(
 def files(
     hosts: Annotated[
         list[str],
-        Argument(help="The address of each container. Its name up to the first dot names the node."),
+        Argument(help="The address of each container. The part before the first dot is the node's name."),
     ],
     app: AppOption = None,
     log: LogOption = None,

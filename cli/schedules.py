@@ -96,7 +96,7 @@ def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption =
 
 @schedule_app.command("delete")
 def delete(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Delete a schedule that was put by hand. Tasks that it has submitted still run."""
+    """Delete a schedule that `schedule put` made. Tasks that it has submitted still run."""
     answer = connect(cluster).delete(_path(name))
     tell(answer, json, f"schedule {name} is deleted")
 

@@ -21,9 +21,9 @@ import msgspec
 
 RANGE_ID_MAX = 2**63 - 1
 KEY_BYTES = 16
-_SHOWN_CHARS = 80  # of a wrong id, in an error
+_SHOWN_CHARS = 80  # how much of a wrong id an error shows
 ORDERED_PARTS_MAX = 1000
-"""As many runs and keys as a task message may name in ``after``."""
+"""The most runs and keys that a task message may name in ``after``."""
 
 TaskId = int | bytes
 
@@ -99,7 +99,7 @@ def _shown(text: str) -> str:
 
 
 class MixedIds(Ids, frozen=True):
-    """Ids that were named with keys before or between the runs. Only ``parts_of`` tells that order."""
+    """Ids whose keys were named before or between the runs. ``parts_of`` returns that order; iteration does not."""
 
     key_places: tuple[int, ...] = ()
     """For each key, the number of runs before it."""
@@ -125,9 +125,9 @@ def as_named(ids: Ids) -> Iterator[TaskId]:
 
 
 def in_order(parts: Sequence[tuple[int, int] | bytes]) -> Ids:
-    """Returns these runs and keys as a batch that keeps their order. Each id stands where it is named first.
+    """Returns these runs and keys as a batch that keeps their order. A repeated id keeps its first place.
 
-    If the order needs more than ORDERED_PARTS_MAX parts, the ids are sorted, so that they may need fewer."""
+    If the order needs more than ORDERED_PARTS_MAX parts, the ids are sorted, which may need fewer parts."""
     runs: list[tuple[int, int]] = []
     places: dict[bytes, int] = {}
     bounds: list[int] = []
@@ -160,7 +160,7 @@ def _add_new(bounds: list[int], start: int, end: int) -> list[tuple[int, int]]:
 
 
 def run_texts(ids: Ids) -> list[str]:
-    """Returns the text forms of a batch: "100-199" for a run of range ids, and that of each other id."""
+    """Returns the text forms of a batch: "100-199" for a run of range ids, and one text for each other id."""
     return [id_text(part) if isinstance(part, bytes) else _run_text(*part) for part in parts_of(ids)]
 
 

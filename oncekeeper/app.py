@@ -72,8 +72,8 @@ class Submitter(Generic[P, R]):
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Stores one task durably and returns its handle. The arguments are those of the function.
 
-        In a handler, the task belongs to the one that runs: it is stored when the handler has returned, and never
-        if the handler raises. See ``options(submit_now=True)``.
+        In a handler, the new task belongs to the running task: it is stored when the handler has returned, and
+        never if the handler raises. See ``options(submit_now=True)``.
 
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored, and UnknownSubmit
         if the task may have been stored.
@@ -91,7 +91,7 @@ class Submitter(Generic[P, R]):
         return Handle(client, next(iter(stored.ids)), signature, stored.was_new)
 
     def submit_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Submits a task that exists exactly if ``transaction`` commits. Needs ``App(..., outbox=engine)``.
+        """Submits a task that exists if and only if ``transaction`` commits. Needs ``App(..., outbox=engine)``.
 
         ``transaction``: a Session or Connection of SQLAlchemy, an AsyncSession, ``django.db.connection``, or the
         connection of a database driver. The nodes take the task after the commit; until then the cluster does not
@@ -261,7 +261,7 @@ class Task(Submitter[P, R]):
         with a time zone). ``then``: what happens when the task is due: "run" (the default) starts it at once,
         "enqueue" puts it at the end of its queue. ``after``: the handles of tasks; this one starts when all of them
         are executed. ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
-        person retries it, "cancel" this task, too, or "run" it all the same. ``submit_now``: a handler submits the
+        person retries it, "cancel" this task, too, or "run" it anyway. ``submit_now``: a handler submits the
         task at once, and not when it has returned. So the task exists also if the handler raises, and another
         attempt submits another task.
         """
@@ -332,8 +332,9 @@ class App:
 
     ``cluster`` is a data directory, or addresses of nodes. Without it, the first submit uses the variable
     ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``include``: modules with tasks of this application, such as
-    ["shop.mail", "shop.tasks.*"]. Nodes import them, so the module of the App need not. All other options are
-    defaults for the tasks of this application, and mean the same as in ``task``.
+    ["shop.mail", "shop.tasks.*"]. Nodes import them, so the App's own module does not have to.
+
+    The options from ``ttr`` on are defaults for this application's handlers, and mean the same as in ``task``.
     """
 
     def __init__(
@@ -387,31 +388,32 @@ class App:
     def task(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
         """Makes a function a handler of this application: ``@app.task`` or ``@app.task(ttr=60, ...)``.
 
-        Options that are None are as the application has them. Durations are seconds, "5m", or timedeltas.
+        An option that is None takes the application's default. Durations are seconds, "5m", or timedeltas.
 
         ``kind``: "io" (threads, or the event loop for async functions), "cpu" (a process of its own), or "pulled"
-        (programs elsewhere fetch the tasks over HTTP, see docs/guides/other-languages.md). None: threads, too, but
-        handlers that turn out to compute are kept apart from the others (docs/guides/flow.md). ``length``: "short"
-        or "long". While a cpu worker runs a long task, no other task waits behind it. ``ttr``: time to run. A task
-        that takes longer is stopped, and is in doubt: a thread gets TimeIsUp, a coroutine is cancelled, and a cpu
-        worker is killed. ``retries``: how often a task is tried again after its handler raised. The first retry
-        comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``. ``retry_on``: only
-        after these exceptions. ``give_up_on``: not after these. ``on_doubt``: what happens with a task whose
-        process died, so that it may or may not have taken effect. "hold" (the default) keeps it until a person
-        decides, so it never runs twice by itself. "rerun" runs it again: for effects that may happen twice. "skip"
-        drops it: for effects that may be lost. "check" asks the function decorated with ``.check``; a strategy such
-        as ``checks.sql(engine)`` can be given instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the
-        time zone ``tz`` (UTC if none is named), or ``every("10s")``: the cluster calls the function without
-        arguments, once for each of these times. ``catch_up``: which of the times that passed while no node ran are
-        made up for: "none", the "latest", or "all". ``priority``: tasks of a higher one go first in their queue.
-        Each step counts like ten seconds of waiting. ``concurrency``: how many tasks of this handler run at the
-        same time, at most, in the whole cluster. ``rate``: how many of them start within a time, at most, such as
-        "10/m". See docs/guides/flow.md. ``isolate``: run each task in a process in which no other task runs.
-        ``memory``: how much a task of such a process may allocate, such as "500MB"; beyond that it gets a
-        MemoryError. ``expires``: a task that has not started by then is cancelled. The time counts from the submit,
-        or from when the task was due. ``keep_result``: store the result durably, so that the tasks after this one
-        can read it (``current_task().after.results()``). ``keep_types``: times, decimals, UUIDs, bytes, tuples,
-        sets and keys keep their types also where no type hint names them.
+        (programs elsewhere fetch the tasks over HTTP, see docs/guides/other-languages.md). With None, tasks run as
+        with "io", but handlers that turn out to compute are kept apart from the others (docs/guides/flow.md).
+        ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it. ``ttr``:
+        time to run. A task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp, a coroutine is
+        cancelled, and a cpu worker is killed. ``retries``: how often a task is tried again after its handler
+        raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
+        ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
+        ``on_doubt``: what happens with a task whose process died, so that it may or may not have taken effect.
+        "hold" (the default) keeps it until a person decides, so it never runs twice by itself. "rerun" runs it
+        again: for effects that may happen twice. "skip" counts it as executed: for effects that may be lost.
+        "check" asks the function decorated with ``.check``; a strategy such as ``checks.sql(engine)`` can be given
+        instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the time zone ``tz`` (UTC if none is named),
+        or ``every("10s")``: the cluster calls the function without arguments, once for each of these times.
+        ``catch_up``: which missed times still fire, for example after an outage: "none", the "latest", or
+        "all". ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
+        of waiting. ``concurrency``: how many tasks of this handler run at the same time, at most, in the whole
+        cluster. ``rate``: how many of them start within a time, at most, such as "10/m". See docs/guides/flow.md.
+        ``isolate``: run each task in a process in which no other task runs. ``memory``: how much a task of such a
+        process may allocate, such as "500MB"; beyond that it gets a MemoryError. ``expires``: a task that has not
+        started by then is cancelled. The time counts from the submit, or from when the task was due.
+        ``keep_result``: store the result durably, so that the tasks after this one can read it
+        (``current_task().after.results()``). ``keep_types``: times, decimals, UUIDs, bytes, tuples, sets and keys
+        keep their types also where no type hint names them.
 
         A second ``@app.task(name="old")`` above the first gives the function one more name, with options of its
         own. ``submit`` still uses the first.
@@ -445,7 +447,7 @@ class App:
 
         ``rate`` and ``concurrency``: as for a task, but for all tasks of the queue together. ``weight``: the
         queue's share of the workers' time while other queues have tasks waiting, too. ``reserved``: how many worker
-        slots of each node long tasks of other queues do not take. See docs/guides/flow.md.
+        slots of each node are kept free of other queues' long tasks. See docs/guides/flow.md.
         """
         try:
             check_options("queue", name, 0, None)
@@ -487,7 +489,7 @@ class App:
         """Decorator: the cluster submits a task that calls ``function`` for each task of this application that
         becomes a dead letter.
 
-        It is a handler as any other, with the name "on_dead" and the application's options. For other options,
+        It is an ordinary handler, with the name "on_dead" and the application's options. For other options,
         declare it with ``@app.task(name="on_dead", ...)``, and one parameter ``letter: Letter``.
         """
         return self._told(function, ON_DEAD)
@@ -577,12 +579,12 @@ class App:
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
         """Returns a context manager. All tasks that its block submits exist at its end, or none.
 
-        Until then nobody can ask about them. In a handler they belong to the running task, as all that it submits:
-        they are stored when it has returned. With ``submit_now`` they are stored at the end of the block.
-        ``once``: then they run once all the same, however often the handler is tried: if it submits a task with the
-        same arguments again, that is the same task.
+        Until then nobody can ask about them. In a handler they belong to the running task, like its other submits,
+        and are stored when the handler has returned. With ``submit_now`` they are stored at the end of the block.
+        ``once``: even with ``submit_now`` they run only once, however often the handler is tried. A task that it
+        submits again with the same arguments is the same task.
 
-        Raises InvalidTask on a Kafka log, which cannot do that, except for tasks that belong to a running one.
+        Raises InvalidTask on Kafka, which cannot store all or none, unless the tasks belong to a running task.
         Otherwise it raises the same errors as ``submit``.
         """
         return self.client.together(once, submit_now)

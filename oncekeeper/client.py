@@ -202,7 +202,7 @@ class Client(TaskQueries, OwnedWrites):
         **options: Unpack[SubmitOptions],
     ) -> Handle[Any]:
         """Submits a task for the handler of this name. Only the worker checks the body against the handler's types.
-        ``options`` mean the same as in ``Task.options``.
+        The options mean the same as in ``Task.options``.
 
         Raises the same errors as ``Task.submit``.
         """
@@ -509,7 +509,7 @@ class Client(TaskQueries, OwnedWrites):
         params: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
     ) -> dict[str, Any]:
-        """Sends a request to one node after the other until one answers. See ``ApiClient.ask``."""
+        """Sends a request to one node after the other until one answers, and returns its JSON answer."""
         fork_safety.check()
         return self._connection().ask(
             method,

@@ -126,10 +126,9 @@ class TasksBefore(msgspec.Struct, frozen=True):
     def results(self, task: Callable[..., Any] | None = None, *, default: Any = NO_DEFAULT) -> list[Any]:
         """Returns what the tasks before this one returned, in the order in which ``after`` named them.
 
-        ``task``: a decorated function; then only the results of its tasks. It must be declared with
-        ``keep_result=True``. ``default`` is returned in place of each missing result. Without it, raises TaskFailed
-        or TaskCancelled for a task that did not take effect, and ResultLost for one that did, but whose result
-        nobody knows.
+        ``task``: return only the results of this handler, which must have ``keep_result=True``.
+        ``default``: stands in for each missing result. Without it, the method raises TaskFailed or TaskCancelled
+        for a task that did not take effect, and ResultLost for one that did, but whose result nobody knows.
         """
         running = running_task()
         if running is None or (host := attempt_of(running).host) is None:

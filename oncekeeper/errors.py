@@ -136,8 +136,8 @@ class TaskCancelled(TaskFailed):
 class TimeIsUp(BaseException):
     """Raised in the middle of a handler on a thread, when its time to run is over, or when somebody stops the task.
 
-    It is no Exception, so that ``except Exception`` does not catch it. If the handler does not catch it, the task
-    is in doubt. If the handler catches it and returns, the task is done. If the handler catches it and raises
+    It is not an Exception, so that ``except Exception`` does not catch it. If the handler does not catch it, the
+    task is in doubt. If the handler catches it and returns, the task is done. If the handler catches it and raises
     another error by ``raise ... from``, the task has failed. Any other error that it causes leaves the task in
     doubt.
     """

@@ -58,8 +58,8 @@ class _Call(threading.local):
 class NativeLibrary(Embedded):
     """A shared library that runs tasks. ``path`` is relative to the folder in which the application starts.
 
-    If ``@app.task`` does not say otherwise, each of its tasks has a process for itself (``kind="cpu"``), so a crash
-    costs only the task that has caused it."""
+    If ``@app.task`` does not say otherwise, a process runs one of its tasks at a time (``kind="cpu"``), so a crash
+    puts only that task in doubt."""
 
     kind = "cpu"
 

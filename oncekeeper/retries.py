@@ -12,7 +12,7 @@ class Retry(OncekeeperError):
     """For handlers to raise: the task had no effect, and is to be tried again.
 
     ``after``: how long to wait before that (seconds, "5m", a timedelta). Without it the handler's ``retry_delay``
-    counts. A task that was tried as often as ``retries`` allows becomes a dead letter all the same.
+    applies. A task that has used up its ``retries`` still becomes a dead letter.
     """
 
     def __init__(self, reason: str = "", *, after: Duration | None = None) -> None:

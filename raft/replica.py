@@ -89,7 +89,7 @@ class Replica:
     _closing: asyncio.Task[None] | None = field(default=None, init=False)
     _proposals: Proposals | None = field(default=None, init=False)
     _met: tuple[int, Members] = field(default=(0, Members(())), init=False)
-    """A committed list of which another node has told us, and the index of its entry."""
+    """A committed list of members that another node has reported, and the index of its entry."""
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -219,7 +219,7 @@ class Replica:
 
     @property
     def saves(self) -> bool:
-        """Whether entries come steadily, and no voter waits for those of other nodes."""
+        """Whether the cluster is in economy: entries come steadily, and no voter waits for those of other nodes."""
         return self._engine is not None and self._engine.saves
 
     # --- called by the engine (raft/consensus/base.py, Host) ----------------------------------------------------
@@ -257,7 +257,8 @@ class Replica:
         loop = self._loop
         if loop is None:
             return
-        # The thread computes. By default, the event loop would wait 5 ms for the interpreter at each system call.
+        # The thread holds the interpreter lock. By default, the event loop would wait 5 ms for the interpreter at
+        # each system call.
         sys.setswitchinterval(BUSY_SWITCH_S)
         running = loop.run_in_executor(None, work)
         self._background.add(running)
@@ -320,11 +321,11 @@ class Replica:
 
     @property
     def heard_members(self) -> tuple[int, Members]:
-        """The newest list of which this replica knows or has heard, for nodes that look for a leader."""
+        """The newest list that this replica has, or was told about. Nodes that look for a leader ask for it."""
         return max(self.members, self._met, key=lambda each: each[0])
 
     def meet(self, index: int, members: Members) -> None:
-        """Accepts links of these members until our log has their list. Another node has told us of it.
+        """Takes a list that another node has reported, and accepts links of its members until our log has it.
 
         If this node was away while members changed, the leader may be one that it does not know."""
         self._met = (index, members)
@@ -376,7 +377,7 @@ class Replica:
         self._report()
 
     def _arm(self, at: float, loop: asyncio.AbstractEventLoop) -> None:
-        # If the deadline moved back, keep the old timer and set a new one when it fires. That is cheaper than
+        # If the deadline became later, keep the old timer and set a new one when it fires. That is cheaper than
         # cancelling a timer at every step.
         if at < self._timer_at:
             if self._timer is not None:

@@ -19,17 +19,17 @@ ROUNDS_MAX = 100
 
 def bench(
     tasks: Annotated[
-        int, typer.Option("--tasks", help="No-op tasks of one round; keyed ones and threads take half.")
+        int, typer.Option("--tasks", help="Empty tasks in each round; half as many with keys or threads.")
     ] = 200_000,
     only: Annotated[
         list[str] | None,
-        typer.Option("--only", help="Measure this alone; may be given again. See the table's first column."),
+        typer.Option("--only", help="Measure only this group (first column of the output). May be repeated."),
     ] = None,
     case: Annotated[
         list[str] | None,
         typer.Option(
             "--case",
-            help="Measure this case of live traffic alone; may be given again: rest, paced, one, eight, keys, "
+            help="Measure only this case of live traffic. May be repeated. One of rest, paced, one, eight, keys, "
             "many, threads, coroutines, http, results, backlog, outage.",
         ),
     ] = None,
@@ -42,13 +42,11 @@ def bench(
     rounds: Annotated[
         int | None,
         typer.Option(
-            "--rounds", help="A rate is the median of so many; by default 1 for live, and 3 for tasks."
+            "--rounds", help="Each rate is the median of N rounds; by default 1 for live, 3 for tasks."
         ),
     ] = None,
     nodes: Annotated[int, typer.Option("--nodes", help="How many nodes the cluster has.")] = 3,
-    voters: Annotated[
-        int, typer.Option("--voters", help="So many of them vote at most. The others observe.")
-    ] = 9,
+    voters: Annotated[int, typer.Option("--voters", help="At most N nodes vote. The others observe.")] = 9,
     quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in about a minute.")] = False,
     dir: Annotated[
         Path | None, typer.Option("--dir", help="Work there, and keep it; by default a temporary directory.")
@@ -57,7 +55,7 @@ def bench(
         str,
         typer.Option(
             "--log",
-            help="The task log: embedded; kafka (a broker of its own); kafka://HOST:PORT, one that is there; or "
+            help="The task log: embedded; kafka (a broker of its own); kafka://HOST:PORT (an existing broker); or "
             "postgresql://USER@HOST/DATABASE.",
         ),
     ] = "embedded",

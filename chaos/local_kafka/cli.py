@@ -42,7 +42,9 @@ DIRECTORY = Path("oncekeeper-kafka")
 
 @kafka_app.command("up")
 def up(
-    brokers: Annotated[int | None, typer.Option("--brokers", help="1 or 3; 1 for a new directory.")] = None,
+    brokers: Annotated[
+        int | None, typer.Option("--brokers", help="1 or 3; by default 1 in a new directory.")
+    ] = None,
     dir: DirOption = DIRECTORY,
     port: Annotated[
         int | None,

@@ -101,7 +101,7 @@ def _text(value: Any) -> Any:
 
 
 def read(path: Path | str) -> History:
-    """Raises OSError, and ValueError if the file is no history, or has a newer format."""
+    """Loads a history. Raises OSError, or ValueError if the file is not a history or has a newer format."""
     history = History()
     with open(path, "rb") as file:
         lines = (msgspec.json.decode(line) for line in lines_in(file) if line.strip())

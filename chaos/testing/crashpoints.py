@@ -60,8 +60,8 @@ class Abort(BaseException):
 
 
 class CrashPoints:
-    """The fixture ``oncekeeper_crash_points``: call it (``__call__``). ``timeout_s`` is the limit for one run of
-    the handler, or of its check."""
+    """The fixture ``oncekeeper_crash_points``, which a test calls like a function. ``timeout_s`` is the limit for
+    one run of the handler, or of its check."""
 
     def __init__(self, timeout_s: float = TIMEOUT_S, places_max: int = PLACES_MAX) -> None:
         self.timeout_s = timeout_s
@@ -83,7 +83,9 @@ class CrashPoints:
 
         ``arguments``: the handler's arguments by name, or a function that returns them for the run with a given
         number. ``setup`` is called before each run, and must undo the task's effect. Without ``setup`` each run
-        needs other arguments. One of these two functions measures the effect:
+        needs different arguments.
+
+        Give ``effects`` or ``observe`` to measure the effect:
 
         - ``effects`` returns how many times the task took effect (a bool is enough). It gets the task's arguments
           if it has parameters.

@@ -271,9 +271,10 @@ class InMemoryCluster:
 
         ``at``: "start" (before the first line), "end" (after the handler has returned, but before the node knows
         it), or a line, by its number in the file or a part of its text. The worker then dies right before that
-        line. ``node``: the node dies, too. ``times``: in how many runs. The handler runs in the test's own process,
-        so ``finally`` and ``with`` still run after a crash at a line. The fixture oncekeeper_crash_points kills
-        real processes.
+        line. ``node``: the node dies, too. ``times``: how many runs crash.
+
+        The handler runs in the test's own process, so ``finally`` and ``with`` still run after a crash at a line.
+        The fixture oncekeeper_crash_points kills real processes.
         """
         self.use(task.app)
         self._crashes.plan(task.handler, at, node=node, times=times)

@@ -1,14 +1,14 @@
-"""Passes over the second copy of a waiting task, in a log that cannot refuse it at the submit (pure).
+"""Skips the second copy of a waiting task, for logs that cannot refuse it when it is submitted (pure).
 
 On Kafka every submit of a key is a record. The ledger runs the id once, but each copy would wait by its own
 options: a copy without a delay would start a task that is due tomorrow. So the owner of the partition looks for an
 earlier copy of each task that has a key or a due time:
 
 1. among the tasks that it has read, and that the position has not passed;
-2. then in the store of delayed tasks. A task that leaves the first place is in the second, or has ended.
+2. then in the store of delayed tasks. A task that the position has passed is there, or has ended.
 
 A copy may also be a task that somebody has retried. Then the earlier copy may be gone at any moment. So a copy is
-passed over only if an up-to-date ledger says that nothing has happened to the task yet.
+skipped only if an up-to-date ledger says that nothing has happened to the task yet.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class _Read:
     epoch: int
     ids: set[TaskId] = field(factory=set)
     firsts: deque[tuple[int, set[TaskId]]] = field(factory=deque)
-    """The same ids, by the end of the read that has brought them."""
+    """The same ids, grouped by read. Each group has the offset at which its read ended."""
 
 
 @define(slots=False)
@@ -44,7 +44,8 @@ class _Look:
 
 
 def may_have_copies(piece: TaskSlice) -> bool:
-    """Copies without a key are equal, so only a reschedule can tell them apart."""
+    """Whether a second copy could wait differently. Copies without a key are equal, so they differ only after one
+    was rescheduled."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
 
 
@@ -87,7 +88,7 @@ class SecondCopies:
         )
 
     def looked_up(self, event: m.LookedUp) -> tuple[list[TaskSlice], list[TaskSlice]]:
-        """Returns the first copies, and the pieces that ``confirmed`` must get after a Confirm."""
+        """Returns the first copies, and the possible second copies. Pass those to ``confirmed`` after a Confirm."""
         look = self._looks.pop(event.ticket)
         count = sum(piece.count for piece in look.pieces)
         self.tasks -= count
@@ -124,10 +125,8 @@ class SecondCopies:
 
     def _is_untouched(self, task_id: TaskId) -> bool:
         standing = self._ledger.describe(task_id)
-        return standing.state == "new" or (standing.state, standing.why) == (
-            "waiting",
-            "held",
-        )  # by a reschedule
+        # "held": a reschedule holds the task.
+        return standing.state == "new" or (standing.state, standing.why) == ("waiting", "held")
 
 
 def _divided(

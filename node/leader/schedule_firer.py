@@ -2,18 +2,18 @@
 
     ledger.schedules --due by the wall clock--> Fire --> ledger.firings --append--> task log --> Launched
 
-Each step may happen twice, by this node or by the next leader, and a node may die at each. The ledger decides
+Each step may happen twice, by this node or by the next leader, and a node may die at any step. The ledger decides
 each firing only once (raft/ledger/schedules.py). The task's id is made of (schedule, time), so if a task is
-appended twice, only one claim wins. The next leader appends the firings that were decided before,
-and decides the others.
+appended twice, only one claim wins. The next leader appends the firings that were already decided, and decides the
+others.
 
 The clock is the leader's wall clock. The leader asks only whether a time has come, so no firing is early by this
 clock. If the clock is set back, the schedule waits until the clock has passed its last firing again, and nothing
 fires twice. If it is set forward, the firings in between are overdue.
 
 Firings of different queues are appended separately. On Kafka a queue has a topic of its own, and a topic
-that cannot be written must not stop the schedules of other queues. The schedules of its own queue decide
-no new firings meanwhile.
+that cannot be written must not stop the schedules of other queues. Meanwhile the schedules of that topic's queue do
+not fire.
 
 A firing is *missed* if it is overdue by more than ``late_ms``, because there was no leader for so long. Then
 ``catch_up`` decides about all overdue firings of the schedule: none runs, or the latest, or all (at most the
@@ -53,10 +53,10 @@ from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.schedules")
 
-BACKLOG_MAX: Final = 1000  # of one schedule: missed firings that catch_up="all" runs
-DECIDED_MAX: Final = 256  # firings of one proposal
+BACKLOG_MAX: Final = 1000  # the most missed firings of one schedule that catch_up="all" runs
+DECIDED_MAX: Final = 256  # the most firings in one proposal
 AGAIN_MS: Final = 50
-UNTRIED_MAX: Final = 30  # turns in a row in which a queue that cannot be written is not tried
+UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a failed write
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
 DECLARED: Final = "code"
@@ -83,8 +83,8 @@ def firing_task(firing: Firing, now_ms: int) -> TaskBatch:
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """The overdue firings of a schedule: those that will run, or the last time to skip,
-    and how many are left out."""
+    """The overdue firings of a schedule. ``times`` will run. If none will, ``passed_ms`` is the last time to skip.
+    ``missed`` counts those that are left out."""
 
     times: tuple[int, ...] = ()
     passed_ms: int = 0
@@ -144,8 +144,7 @@ def declared(handlers: Mapping[str, HandlerInfo]) -> dict[str, Timetable]:
 def declarations(
     ledger: Ledger, handlers: Mapping[str, HandlerInfo], by: str, now_ms: int
 ) -> list[PutSchedule | DeleteSchedule]:
-    """Returns the commands after which the ledger has the schedules of this code.
-    Schedules that people have put stay."""
+    """Returns the commands that give the ledger this code's schedules. Schedules that people have made stay."""
     wanted = declared(handlers)
     changes: list[PutSchedule | DeleteSchedule] = []
     for name, timetable in wanted.items():
@@ -160,7 +159,7 @@ def declarations(
 
 @dataclass(slots=True)
 class _Pause:
-    """How long a queue that cannot be written is not tried: twice as many turns after each failure."""
+    """For how many turns a queue is skipped after a failed write. The number doubles with each failure."""
 
     turns: int = 0
     left: int = 0
@@ -285,8 +284,7 @@ class ScheduleFirer:
         )
 
     async def _launch(self) -> None:
-        """Appends the tasks of all decided firings to the log,
-        and only then lets the ledger forget these firings."""
+        """Appends the tasks of all decided firings to the log, and only then lets the ledger forget them."""
         waits = {queue for queue, pause in self._unwritable.items() if pause.waits()}
         for queue in self._unwritable.keys() - {
             each.timetable.queue for each in self._ledger.firings.values()

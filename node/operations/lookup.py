@@ -1,7 +1,7 @@
 """Looks up a task: its state, its attempts, its history and its result.
 
-What is known of a task is spread over the log, the ledger and every node's history. ``gather`` collects it for the
-view, for the story (node/operations/why.py) and for programs.
+What is known of a task is spread over the log, the ledger and every node's history. ``gather`` collects it for
+`oncekeeper task show`, for the story (node/operations/why.py) and for programs.
 """
 
 from __future__ import annotations
@@ -80,8 +80,8 @@ def state_of(ledger: Ledger, task_id: TaskId, in_log: bool = True) -> str:
 
 
 def true_due_ms(ledger: Ledger, task_id: TaskId, stored_ms: int) -> int:
-    """Returns when a delayed task is due (epoch). A retry is later than its row in the store says if the ledger's
-    clock has stood still, because there was no majority."""
+    """Returns when a delayed task is due (epoch). The ledger's clock stands still while there is no majority, so a
+    retry may be due later than its row in the store says."""
     standing = ledger.describe(task_id)
     left_ms = standing.due_ms - ledger.now_ms if standing.why == "retry" else 0
     due_ms = wall_ms() + left_ms
@@ -89,7 +89,7 @@ def true_due_ms(ledger: Ledger, task_id: TaskId, stored_ms: int) -> int:
 
 
 def is_dead_since(ledger: Ledger, task_id: TaskId, fence: int) -> bool:
-    """Whether a task is dead since the attempt with this fence. If it was retried, it may be dead since another."""
+    """Whether the attempt with this fence made the task a dead letter. After a retry, a later one may have."""
     standing = ledger.describe(task_id)
     return standing.state == "dead" and standing.fence == fence
 
@@ -136,7 +136,8 @@ async def local_history(node: NodeApi, task_id: TaskId) -> TaskHistory:
 
 
 async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, str]]:
-    """What PostgreSQL has of a task, also after the nodes' files have forgotten it; or why it does not answer."""
+    """Returns the task's history in PostgreSQL, which outlasts the nodes' files, or why PostgreSQL gave no
+    answer."""
     database = node.history
     if database is None:
         return TaskHistory(), {}
@@ -367,8 +368,8 @@ async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
 
 
 async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
-    """Returns the result of the attempt that finished. Only the node
-    that ran it has stored the result, so all nodes are asked."""
+    """Returns the result of the attempt that finished. Only the node that ran it has stored the result, so all
+    nodes are asked."""
     silent: dict[str, str] = {}
     by_evidence = await asyncio.to_thread(_settled_by_evidence, node, task_id)
     for pause_ms in (*RESULT_PAUSES_MS, 0):
@@ -392,7 +393,8 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
 
 
 def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
-    """Returns the result that the log has for the tasks after this one. Kafka would have to read all results."""
+    """Returns the result that the log keeps for later tasks. None on Kafka, which would have to read all
+    results."""
     if not (isinstance(log, ResultLog) and isinstance(log, KeyedLog)):
         return None
     return next((each.text for each in log.kept_results(ids_of([task_id]))), None)

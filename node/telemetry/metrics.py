@@ -101,14 +101,14 @@ METRICS = {
 counter   attempts_total{queue handler ending}      attempts to run tasks; dead letters that never ran have no queue
 gauge     build_info{version}                       always 1
 gauge     cannot_work{lacks}                        1 if the node has no log, or no workers
-gauge     certificate_expiry_timestamp_seconds      when the node's certificate ends; absent without TLS
-counter   cpu_seconds_total                         processor time of the node, without its workers
+gauge     certificate_expiry_timestamp_seconds      when the node's certificate expires; absent without TLS
+counter   cpu_seconds_total                         processor time of the node, without workers or shared writer
 gauge     disk_free_bytes{use}                      free space for the node's directory, and for the log
 gauge     disk_size_bytes{use}                      size of that file system
 counter   fenced_total                              how often the node lost its lease, and killed its workers
 counter   history_dropped_rows_total                rows of the history that were deleted before PostgreSQL had them
-gauge     history_unshipped_timestamp_seconds       since when history waits for PostgreSQL; absent: none does
-gauge     history_waiting_rows                      rows of the history that PostgreSQL has not got yet
+gauge     history_unshipped_timestamp_seconds       since when history waits for PostgreSQL; absent if none waits
+gauge     history_waiting_rows                      rows of the history that are not in PostgreSQL yet
 histogram http_request_seconds{route}               how long the HTTP API took to answer
 counter   http_requests_total{route status}         answers of the HTTP API
 histogram journal_sync_seconds                      syncs of the Raft journal; the node does nothing else meanwhile
@@ -136,9 +136,9 @@ counter   rulings_total{source verdict}             suspects that were settled (
 counter   schedule_fired_total{schedule}            firings of schedules (the same on all nodes)
 counter   schedule_missed_total{schedule}           firings that `catch_up` left out (the same on all nodes)
 gauge     start_time_seconds                        when the node started
-counter   suspects_total{reason}                    tasks that came in doubt (the same on all nodes)
+counter   suspects_total{reason}                    tasks that became suspects (the same on all nodes)
 gauge     takes_work                                1 if the node takes tasks
-histogram task_duration_seconds{handler}            how long tasks ran; of short ones, the mean of their batch
+histogram task_duration_seconds{handler}            how long tasks ran; short ones count with their batch's mean
 histogram task_lateness_seconds                     the same as task_wait_seconds, of delayed tasks only
 histogram task_wait_seconds{queue}                  how long due tasks waited for their first attempt
 counter   tasks_appended_total                      tasks that were written to the log (the same on all nodes)

@@ -1,7 +1,7 @@
 """Converts a handler's result to JSON, and back to the type that the handler declares.
 
-The task has taken effect by then, so a result is dropped only if another value would arrive in its place. If it
-arrives in another type or with fewer fields, it is kept, and the worker's log says so once.
+The task has taken effect by then, so a result is dropped only if the conversion would change its value. If it only
+changes its type or loses fields, it is kept, and the worker's log says so once.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Returns:
         self._has_warned = False
 
     def encode(self, value: object) -> bytes:
-        """Raises UnencodableResult if the result has no JSON form, or if another value would arrive."""
+        """Raises UnencodableResult if the result has no JSON form, or if its value would change."""
         try:
             text = encode_json(tag(value) if self._is_tagged else value)
             if type(value) in self._safe or self._is_json or (type(value) is float and math.isfinite(value)):
@@ -79,7 +79,7 @@ class Returns:
         plain = msgspec.json.decode(text)
         try:
             arrived = self._typed(plain)
-        except Exception:  # noqa: BLE001 - whatever the result's class raises: then it arrives as it is stored
+        except Exception:  # noqa: BLE001 - the result's class may raise anything; then callers get plain JSON
             return worst_change(value, plain, ANY)
         if self._is_exact and are_equal(value, arrived):
             return None

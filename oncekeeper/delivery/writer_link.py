@@ -1,7 +1,8 @@
 """A program's connection to the shared writer of its machine (node/writer/).
 
-A program that is alone is quickest if it writes to the log by itself. So it connects only when it has company, and
-goes on by itself until the writer has greeted it. It stops using the writer when the company is gone.
+A program that submits alone is quickest if it writes to the log by itself. So it connects only when it has
+*company*: other programs or threads that submit at the same time. It keeps writing by itself until the writer has
+greeted it, and does so again when the company is gone.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from oncekeeper.log.group_commit import Batches
 ANSWER_S: Final = 2.0
 """After this long without an answer, the program stores the same tasks by itself."""
 PAUSE_S: Final = 1.0
-"""Between two tries to connect."""
+"""The pause between two tries to connect."""
 ALONE_MAX: Final = 100
 """After this many requests without company, the program writes by itself again."""
 _ANSWER_BYTES: Final = 4096
@@ -35,7 +36,7 @@ class WriterLink:
     def __init__(self, directory: Path, cluster_id: str) -> None:
         self._directory = directory
         self._cluster_id = cluster_id
-        # Not ``socket.socket``: gevent replaces that by one which only the thread that has made it may use.
+        # Not ``socket.socket``: gevent replaces that with a socket that only its creating thread may use.
         self._socket: _socket.socket | None = None
         self._asking: _socket.socket | None = None  # the socket of the last request
         self._is_greeted = False
@@ -50,7 +51,7 @@ class WriterLink:
         return self._is_greeted or self._take_greeting(self._socket)
 
     def want(self) -> None:
-        """Tells that the program has company. Connects, if a node of this machine listens. Never waits."""
+        """Notes that the program has company. Connects, if a node of this machine listens. Never waits."""
         self._alone = 0
         if self._socket is not None or time.monotonic() < self._connect_at:
             return
@@ -63,7 +64,7 @@ class WriterLink:
             connection.connect(protocol.address_of(self._directory, self._cluster_id))
             if protocol.is_trusted(connection, self._directory):
                 failing.pop_all()
-                # Only now, so that an interrupt leaves no socket that was not checked.
+                # Keep the socket only after the check, so that an interrupt cannot leave an unchecked one.
                 self._socket = connection
 
     def _take_greeting(self, connection: _socket.socket) -> bool:
@@ -87,7 +88,8 @@ class WriterLink:
             return [NOT_STORED] * len(submits)
         if len(request) > protocol.PACKET_BYTES_MAX or self._socket is None:
             return [NOT_STORED] * len(submits)
-        # We keep the socket only if the answer comes. Else, as after Ctrl-C, the next request would get it.
+        # We keep the socket only if the answer comes. Otherwise, after Ctrl-C, the next request would get this
+        # answer.
         connection = self._asking = self._socket
         self._socket, outcome = None, NOT_STORED
         try:
@@ -113,6 +115,6 @@ class WriterLink:
 
 
 def _is_of_signal_handler(error: BaseException) -> bool:
-    """Whether Python code has raised the error, as a handler of SIGALRM may raise TimeoutError. The socket is
-    written in C, so its own errors have only their caller in the traceback."""
+    """Whether a signal handler raised the error, such as a TimeoutError on SIGALRM. The socket is written in C, so
+    the traceback of its own errors has only one frame."""
     return error.__traceback__ is not None and error.__traceback__.tb_next is not None

@@ -1,5 +1,5 @@
-"""Handlers in other languages. Here is what all of them share: the function in Python gives a handler its name and
-types, and its tasks run elsewhere, with their arguments as a JSON text.
+"""What all handlers in other languages share. A Python function gives the handler its name and types. Its tasks run
+elsewhere, and get their arguments as a JSON text.
 
 ``Endpoint`` (oncekeeper/endpoint.py) sends them over HTTP. ``NativeLibrary`` and ``JavaClass`` run them in the
 worker process: ``oncekeeper.h`` and ``Handler.java`` in this folder say what such code must have.
@@ -37,11 +37,11 @@ class Foreign:
     effect: give it as ``on_doubt``."""
 
     kind: str | None = None
-    """In which processes the tasks run if ``@app.task`` does not say it."""
+    """The default for the option ``kind`` of ``@app.task``."""
 
     def _packer(self, function: Callable[..., Any]) -> Callable[[tuple[Any, ...], Mapping[str, Any]], bytes]:
         """Returns a function that makes the JSON text of a call's arguments."""
-        if hasattr(function, "handler"):  # a Task, whose own body would run, and nothing else
+        if hasattr(function, "handler"):  # a Task: its Python body would run instead of the foreign code
             raise InvalidHandler(f"{function!r}: write @app.task above the decorator of {self!r}")
         names = tuple(signature_of(function).parameters)
         return lambda args, kwargs: encode_json(dict(zip(names, args, strict=False), **kwargs))
@@ -99,11 +99,11 @@ def load(functions: Iterable[Callable[..., Any]]) -> None:
 
 class AnswerIsNoJson:
     """Stands for a result that cannot be used. The task has taken effect, but the worker drops the result, because
-    this has no JSON form. `oncekeeper why` shows the name of this class as the reason."""
+    this object has no JSON form. `oncekeeper why` shows the name of this class as the reason."""
 
 
 def result_of(text: bytes) -> Any:
-    """Returns the result that a program in another language has given as JSON; nothing stands for None."""
+    """Returns the result that a program in another language has given as JSON. An empty text means None."""
     with suppress(*UNDECODABLE):
         if len(text) <= BODY_BYTES_MAX:
             return msgspec.json.decode(text) if text else None

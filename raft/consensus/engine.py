@@ -1,6 +1,6 @@
 """The consensus engine: PySyncObj 0.3.17, with its defects corrected, and without I/O of its own.
 
-What PySyncObj does correctly, we leave to it: it starts elections, counts votes, votes only for candidates with a
+We keep the parts of PySyncObj that are correct: it starts elections, counts votes, votes only for candidates with a
 log that is at least as complete as its own, follows the commit rule of figure 8 of the Raft paper, and lets a new
 leader append a no-op. We replace everything else. Where the reason is a defect of PySyncObj, a comment there says
 what it does wrong, and tests/unit/raft/test_pysyncobj_defects.py shows that the engine does not.
@@ -12,12 +12,12 @@ All that came in between two steps is appended, synced and sent together. A step
   follower: sync, acknowledge  |  start an election if due  |  commit  |  append and forward proposals
   leader: send, then sync      |  apply
 
-A leader counts its own entries for a commit from the next step on, because only then they are synced. Entries are
+A leader counts its own entries for a commit from the next step on, because only then are they synced. Entries are
 applied last, so that the peers can work at the same time.
 
 Pre-vote (Raft dissertation, 9.6): before a node raises the term, a majority must agree that it has lost its leader
-too. So we can try an election only 30 to 120 ms after the connection to the leader broke. If only the link between
-these two nodes is down, no term changes.
+too. So we can try an election as early as 30 to 120 ms after the connection to the leader broke. If only the link
+between these two nodes is down, no term changes.
 
 If any method of the engine raises, this replica must stop: the disk failed, the state machine raised, or an
 invariant is broken. The host then calls ``stop`` and reports the error.
@@ -127,7 +127,7 @@ class Engine(Elections):
         is_news = not (isinstance(message, AppendReply) and self._is_known(node, message))
         former = lend_clock(self.clock)
         try:
-            # Adopt a higher term at once, also from a node without a vote: by a newer list it may have one. But a
+            # Adopt a higher term at once, even from a node without a vote: a newer list may give it one. But a
             # pre-vote only asks about a term that nobody uses yet.
             if not isinstance(message, NO_TERM_OF_THE_SENDER):
                 self._step_down(message.term)  # type: ignore[union-attr]  # Ping never gets here

@@ -1,15 +1,16 @@
-"""The one line in which sessions wait for limits, oldest task first. Version 6.
+"""The one line in which sessions wait for limits, oldest task first. It exists from ledger version 6 on.
 
-A session that a limit refuses gets a *place*. The place names all scopes that its tasks need, and the *turn* of the
-oldest of these tasks. Places are sorted by turn, and all scopes share this one order. With an order for each scope,
-two sessions could each be first in one scope, and wait for each other for ever.
+If a limit refuses a session's claim, the session gets a *place*. The place names all *scopes* (limited queues and
+handlers) that its tasks need, and the *turn* of the oldest of these tasks. Places are sorted by turn, and all
+scopes share this one order. With an order for each scope, two sessions could each be first in one scope, and wait
+for each other for ever.
 
 A place counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
 take nothing from the other handlers of their queue. The first place that counts may take all that is free. So
 whenever a waiting task could start, some session may start one.
 
-A session that stands further back gets an equal share with those in front of it, if so much is free. A strict order
-would need an entry of the log for each task.
+A session further back gets the same share as those in front of it, if enough is free. A strict order would need a
+Raft entry for each task.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ PLACE_MS: Final = 2_000
 
 Scopes = tuple[str, ...]
 Turn = tuple[int, int]
-"""Since when a task could run (epoch, by the log's clock), and a number that orders tasks of the same
+"""The time from which a task could run (epoch, by the log's clock), and a number that orders tasks of the same
 millisecond."""
 
 
@@ -55,7 +56,7 @@ class WaitingLine:
         return any(scope in place.waiter.scopes for place in self.places)
 
     def share(self, waiter: Waiter, turn: Turn, free: Callable[[str], int]) -> int:
-        """Returns how many tasks the waiter may start now. ``free``: how many a scope allows for all together."""
+        """Returns how many tasks the waiter may start now. ``free``: how many a scope allows in total."""
         if not all(map(free, waiter.scopes)):
             return 0
         known: dict[str, int] = {}

@@ -25,11 +25,11 @@ STALL_MS = 500
 
 
 class Partner:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it leaves nothing behind that submits more tasks, as a schedule would
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
-        # Dice of its own, so that runs without this client do not depend on it.
+        # Its own random numbers, so that it does not change those that the rest of the run draws.
         self.random = Random(~seed)
         self._last = Ids()
         self._hourly: dict[TaskId, str] = {}
@@ -37,7 +37,7 @@ class Partner:
 
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
-        # All comes early and in bursts, so that several nodes wait for the limits at the same time.
+        # Submit early and in bursts, so that several nodes wait for the limits at the same time.
         for _ in range(BATCHES):
             if world.scheduler.now > world.healed_s - 0.5:
                 return
@@ -114,7 +114,7 @@ class Partner:
             await asyncio.sleep(LOOK_S)
 
     async def _check_why(self) -> None:
-        """Waits until only tasks are left of which ``why`` says that they wait for the hourly rate. If that never
+        """Waits until ``why`` names the hourly rate for each of its tasks that is still open. If that never
         happens, the run ends with open tasks."""
         judge = self.clients.world.judge
         while waiting := [each for each in self._open() if each in self._hourly]:
