@@ -168,6 +168,7 @@ class Culprit(IntEnum):
     ITSELF = 0
     NODE = 1  # it stopped, or lost its lease
     ANY_TASK = 2  # any of the tasks that shared the process
+    LATER_TASK = 3  # one that began after it had returned, in a process that runs one task at a time
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):

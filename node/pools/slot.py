@@ -230,13 +230,18 @@ class Slot:
             None if told else _ended(handed, position, states[position])
             for position, told in enumerate(handed.told)
         ]
+        # Tasks before the last one that began have returned. They are in doubt if their results were still held.
+        last = len(states.rstrip(bytes((State.NOT_STARTED,)))) - 1 if self.is_single else -1
         at = 0
         for position in range(1, len(ends) + 1):
-            if position < len(ends) and ends[position] is ends[at]:
+            is_culprit = position == last and states[last] == State.STARTED
+            if position < len(ends) and ends[position] is ends[at] and not is_culprit:
                 continue
             ended = ends[at]
             if ended is not None:
                 error, culprit = _error(ended, handed, why), self._culprit(ended, is_by_node)
+                if at < last and states[at] == State.STARTED and culprit is Culprit.ITSELF:
+                    culprit = Culprit.LATER_TASK
                 # Without a cause, INVALID would say that the handler was never called.
                 cause = cause_of_text(error) if ended is Ended.INVALID else None
                 yield Part(at, position - at, ended, None, error, cause=cause, culprit=culprit)

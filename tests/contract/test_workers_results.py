@@ -20,13 +20,13 @@ from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import TaskResult, TooLarge, Unsent
-from oncekeeper.worker.messages import Ended
+from oncekeeper.worker.messages import Culprit, Ended
 from tests.support.worker_pool import bench, body, lines
 
 APP = f"{__name__}:app"
 FOLDER = "ONCE_TEST_RESULTS"
 KINDS = ("io", "cpu", "async")
-LARGE, BROKEN, RAISES, WAITS = -1, -2, -3, -4
+LARGE, BROKEN, RAISES, WAITS, CRASHES = -1, -2, -3, -4, -5
 
 app = App("kept")
 
@@ -43,6 +43,8 @@ def say(name: str, what: object) -> None:
 def act(n: int) -> int:
     if n == RAISES:
         raise ConnectionError
+    if n == CRASHES:
+        os.kill(os.getpid(), signal.SIGKILL)
     while n == WAITS and not here("go-on").exists():
         time.sleep(0.01)
     say("effects", n)
@@ -161,3 +163,13 @@ async def test_a_result_does_not_wait_for_a_slow_task_behind_it(kind: str) -> No
         here("go-on").touch()
         assert [each.ended for each in await it.ends(number, 3)] == [Ended.DONE] * 3
     assert kept()[3] == WAITS
+
+
+async def test_a_task_that_crashes_a_cpu_worker_is_not_blamed_on_those_whose_results_were_held() -> None:
+    """With on_doubt="rerun", the blame uses up a retry. With none left, a task that succeeded would be dead."""
+    async with bench(here("work"), app=APP) as it:
+        await it.run("kept.cpu", *bodies(*range(1, 51)), start=101)  # as above
+        await it.run("kept.cpu", *bodies(1, 2, 3, CRASHES, 5))
+    parts = (part for report in it.reports if report.number == it.number for part in report.parts)
+    blamed = [part for part in parts if part.ended is Ended.CRASHED and part.culprit is Culprit.ITSELF]
+    assert [(part.at, part.count) for part in blamed] == [(3, 1)]
