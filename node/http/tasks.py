@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeApi
+from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
@@ -321,6 +321,7 @@ class StatesAnswer(msgspec.Struct):
 async def post_states(node: NodeApi, body: StatesBody) -> StatesAnswer:
     """How many of these tasks are in which state"""
     ids = [read_id(given, f"ids[{at}]") for at, given in enumerate(body.ids)]
+    await fresh(node)
     return StatesAnswer(dict(Counter(state_of(node.ledger, task_id) for task_id in ids)))
 
 

@@ -21,7 +21,7 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.message.envelope import decode_task
-from oncekeeper.node.api import NodeApi
+from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.operations.lookup import (
     BROUGHT_BACK,
 )
@@ -37,6 +37,8 @@ CANCELLED_MAX = 1000  # decisions to look at
 async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAnswer:
     """Returns one page."""
     silent: dict[str, str] = {}
+    if not (wanted.after or wanted.cause or wanted.state in ("executed", "")):
+        await fresh(node)  # a search of the histories does this when it has their pages
     if wanted.cause and wanted.state == "dead":
         # Not from PostgreSQL, so that these tasks can be retried while it is away.
         rows, following, silent = await of_files(node, path, wanted, wanted.after)

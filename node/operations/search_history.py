@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.node.api import ApiError, NodeApi, ask_all
+from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -110,6 +110,9 @@ async def of_files(
     pages = {me: await asyncio.to_thread(own_page, node, wanted, cursors.get(me, ""))}
     answers, silent = await ask_all(node, lambda name: path(cursors.get(name, ""), uncopied), Page)
     pages |= answers
+    if not wanted.after:
+        # Other nodes may have recorded ends that our ledger lacks yet. The cursors would pass these tasks unseen.
+        await fresh(node)
     # The merge takes a prefix of each node's page, so one cursor for each node is enough.
     newest_first = heapq.merge(*(_entries(name, page) for name, page in pages.items()), key=itemgetter(0))
     merged = list(islice(newest_first, wanted.limit))

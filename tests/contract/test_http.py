@@ -24,7 +24,16 @@ from oncekeeper.node.http.requests import HEALTH, Route
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.server import HttpServer
 from oncekeeper.node.peers import PeerClient
-from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, RaiseVersion, Result, Rule, Verdict
+from oncekeeper.raft.ledger.commands import (
+    AllocateIds,
+    Cancel,
+    RaiseVersion,
+    Result,
+    Rule,
+    Settle,
+    Settlement,
+    Verdict,
+)
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one, settled
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}
@@ -466,6 +475,31 @@ async def test_an_error_says_the_rule_in_words(
 ) -> None:
     answer = await (call.get(path) if body is None else call.post(path, body))
     assert (answer.status, answer.body["error"]) == (400, said)
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field", "count"),
+    [
+        ("/v1/tasks?state=executed", None, "tasks", 1),
+        ("/v1/tasks?state=running", None, "tasks", 0),
+        ("/v1/tasks/states", {"ids": ["1"]}, "states", 1),
+    ],
+)
+async def test_a_node_that_lags_shows_no_task_as_running_that_another_has_shown_as_executed(
+    node: FakeNode, call: Caller, path: str, body: Any, field: str, count: int
+) -> None:
+    assert (await call.post("/v1/tasks", TASK)).body["ids"] == ["1"]
+    session = node.join()
+    fence = node.claim(session, one(1))
+    node.records.add_attempts([attempt(one(1), fence=fence)])
+
+    async def catch_up(timeout_ms: int) -> None:
+        node.apply(Settle(session, (Settlement(fence, one(1), Result.DONE),)))
+
+    node.barrier = catch_up  # type: ignore[method-assign]
+    found = (await (call.get(path) if body is None else call.post(path, body))).body[field]
+    assert len(found) == count
+    assert "running" not in found
 
 
 async def test_history_pages_over_all_nodes_give_every_task_once(
