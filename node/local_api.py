@@ -33,7 +33,7 @@ from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.stall import told
-from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command
+from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
@@ -212,6 +212,9 @@ class LocalNodeApi:
     async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> tuple[Answer, ...]:
         if any(isinstance(command, AllocateIds) for command in commands):
             await self._node.until_ids_are_safe(timeout_ms)
+        elif not all(isinstance(command, Extend) for command in commands):
+            # Whoever has asked for a change may rely on it at another node next, for example with a new key.
+            self._node.replica.want_news()
         return (await self._node.requests.propose(commands, timeout_ms)).answers
 
     async def _validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
