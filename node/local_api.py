@@ -13,8 +13,8 @@ import msgspec
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.group_commit import Batches, Outcome, store_together
-from oncekeeper.log.port import TaskLog
+from oncekeeper.log.group_commit import Batches, Committed, Outcome, store_together
+from oncekeeper.log.port import TaskLog, UnknownAppend
 from oncekeeper.node.api import (
     Deploys,
     FlowStatus,
@@ -229,7 +229,7 @@ class LocalNodeApi:
     async def _store(self, submits: list[Batches]) -> list[Outcome]:
         # Only new submits are appended here. If two clients submit the same key at the same moment, only the first
         # of the tasks is stored.
-        outcomes, grown = await self._node.log.run(lambda log: store_together(log, submits))
+        outcomes, grown = await self._node.log.run(lambda log: _store_or_raise(log, submits))
         if grown:
             self._node.parts.wake.wake(grown)
         return outcomes
@@ -256,3 +256,15 @@ class LocalNodeApi:
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         return self._node.pools.progress(task_id) if self._node.config.app else None
+
+
+def _store_or_raise(log: TaskLog, submits: list[Batches]) -> Committed:
+    """Raises the error of the log if all submits have got it. Only then the log's thread learns that the log is
+    away, and lets the calls behind this one fail at once (node/effects/log_access.py)."""
+    done = store_together(log, submits)
+    error = done.outcomes[0]
+    if isinstance(error, LogUnusable | UnknownAppend) and all(
+        type(each) is type(error) for each in done.outcomes
+    ):
+        raise error
+    return done
