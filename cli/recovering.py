@@ -14,7 +14,7 @@ from oncekeeper.cli.starting import bring_down, held_locks, print_up, start_deta
 from oncekeeper.message.envelope import parse_time
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster import backup as backups
-from oncekeeper.node.cluster import recovery
+from oncekeeper.node.cluster import recovery_files
 from oncekeeper.node.cluster.containers import ContainerDirectory, open_here
 from oncekeeper.node.cluster.directory import ClusterDirectory, exists, open_cluster, refuse_nodeless
 from oncekeeper.node.cluster.files import CertFiles, write_atomically
@@ -53,13 +53,13 @@ def recover_cluster(
 def _from_here(cluster: ClusterDirectory, ran_until_ms: int, host: str) -> None:
     refuse_nodeless(cluster)
     _refuse_other_address(cluster, host)
-    recovery.check_host(cluster, host)
-    recovery.refuse_if_running(cluster, (node for node in cluster.peers if node not in cluster.here))
-    recovery.refuse_if_used(cluster)
+    recovery_files.check_host(cluster, host)
+    recovery_files.refuse_if_running(cluster, (node for node in cluster.peers if node not in cluster.here))
+    recovery_files.refuse_if_used(cluster)
     _stop(cluster)
     # With this lock no supervisor can start the nodes meanwhile.
     with hold_lock(cluster.supervisor_lock, "the cluster's supervisor"):
-        best = recovery.from_survivors(cluster, ran_until_ms, host)
+        best = recovery_files.from_survivors(cluster, ran_until_ms, host)
     note(f"recovering from the ledger of {best} …" if best else "recovering from the task log alone …")
 
 
@@ -70,7 +70,7 @@ def _instead_of(cluster: ClusterDirectory, backup: Path, ran_until_ms: int, host
     _refuse_other_address(saved, host)
     made = backups.check_restore(backup, ran_until_ms, host)
     if not made.log and held_locks(cluster):
-        recovery.refuse_if_used(cluster)
+        recovery_files.refuse_if_used(cluster)
     _stop(cluster)
     aside = cluster.dir.with_name(f"{cluster.dir.name}.before-{wall_ms()}")
     cluster.dir.rename(aside)
@@ -115,7 +115,7 @@ def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms
         _refuse_unless_last(cluster)
     if backup is not None and backups.verify(backup).cluster_id != cluster.cluster_id:
         raise CliError(f"{backup}: is of another cluster than {cluster.dir}")
-    recovery.refuse_if_used(cluster)
+    recovery_files.refuse_if_used(cluster)
     note_of(cluster.config).write(ran_until_ms or wall_ms(), is_exact=bool(ran_until_ms))
     if survives:
         write_atomically(home / recovery.VOTES_ALONE, "")
@@ -124,7 +124,7 @@ def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms
     if backup is None:
         return f"{node} recovers the cluster{'' if runs else ' when it starts'}; then the nodes are ready"
     with hold_lock(cluster.node_lock(node), f"node {node}"):
-        recovery.put_store(backup / backups.STORE, home)
+        recovery_files.put_store(backup / backups.STORE, home)
         (home / "incarnation").unlink(missing_ok=True)  # it may be older than the backup
     return f"{node} has the ledger of the backup. Do the same for all other nodes before you start one"
 

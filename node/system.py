@@ -26,7 +26,7 @@ from oncekeeper.node.cluster.config import ConfigError, NodeConfig
 from oncekeeper.node.cluster.directory import UNBORN, read_secret
 from oncekeeper.node.cluster.files import write_atomically
 from oncekeeper.node.cluster.incarnation import Incarnations
-from oncekeeper.node.cluster.recovery import vote_alone_if_told
+from oncekeeper.node.cluster.recovery_files import vote_alone_if_told
 from oncekeeper.node.cluster.restored import (
     copied_node_text,
     has_all_nodes,

@@ -1,7 +1,7 @@
 """The client, which submits tasks and asks nodes about them.
 
 A client that knows the cluster's data directory can write to the task log itself, also when all nodes are down. A
-client that has only addresses sends its tasks to a node. oncekeeper/delivery/ has these ways.
+client that has only addresses sends its tasks to a node. oncekeeper/storing/ has these ways.
 
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
 does not know whether an attempt succeeded: the cluster runs each id once.
@@ -24,10 +24,6 @@ from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
 from oncekeeper.connection.queries import TaskQueries
 from oncekeeper.context import running_task
 from oncekeeper.dedup.ids import NO_IDS, Ids, keyed_id
-from oncekeeper.delivery.committer import Committer
-from oncekeeper.delivery.log_handle import LogHandle
-from oncekeeper.delivery.posting import post_tasks
-from oncekeeper.delivery.writer_link import WriterLink
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     ClusterUnreachable,
@@ -61,6 +57,10 @@ from oncekeeper.message.envelope import (
     check_options,
     check_tracestate,
 )
+from oncekeeper.storing.committer import Committer
+from oncekeeper.storing.log_handle import LogHandle
+from oncekeeper.storing.posting import post_tasks
+from oncekeeper.storing.writer_link import WriterLink
 from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked

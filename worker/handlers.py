@@ -17,11 +17,11 @@ from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
 from oncekeeper.handlers import Handler, decisive
+from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
 from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.messages import HandlerInfo, Work
 from oncekeeper.worker.result_writer import ResultWriter
-from oncekeeper.worker.takes import digest_of
 
 
 class Calls(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ from oncekeeper.node.cluster.bundles import DEPLOYED
 from oncekeeper.node.cluster.containers import ContainerDirectory
 from oncekeeper.node.cluster.directory import CERTS, ClusterDirectory, make_home, open_cluster
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
-from oncekeeper.node.cluster.recovery import check_host, go_on_alone, refuse_if_running, refuse_if_used
+from oncekeeper.node.cluster.recovery_files import check_host, go_on_alone, refuse_if_running, refuse_if_used
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.raft.storage.copying import copy_store
 from oncekeeper.raft.storage.recovery import JournalError

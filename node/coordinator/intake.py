@@ -17,7 +17,7 @@ from oncekeeper.node.coordinator.body_room import weight_of
 from oncekeeper.node.coordinator.dead_letters import batch_of
 from oncekeeper.node.coordinator.delays import DEFERRING_MAX, DueEntry, due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.forwarder import LOOK_MS
-from oncekeeper.node.coordinator.joining import join
+from oncekeeper.node.coordinator.joined_tasks import join
 from oncekeeper.node.coordinator.pasts import by_past, divided
 from oncekeeper.node.coordinator.second_copies import may_have_copies
 from oncekeeper.node.coordinator.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out

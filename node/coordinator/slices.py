@@ -2,7 +2,7 @@
 
 A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
 coordinator's work grows with the number of slices, not of tasks, and it touches a body only when a worker gets it.
-Tasks that were submitted one by one are joined into slices (joining.py).
+Tasks that were submitted one by one are joined into slices (joined_tasks.py).
 
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.connection.discovery import find_cluster
-from oncekeeper.delivery.log_handle import LogHandle
-from oncekeeper.delivery.writer_protocol import address_of
 from oncekeeper.errors import NoCluster, OncekeeperError
 from oncekeeper.host.systems import signal_at_end_of
 from oncekeeper.log.plugins import plugin_of
 from oncekeeper.node.writer.shared_writer import SharedWriter
+from oncekeeper.storing.log_handle import LogHandle
+from oncekeeper.storing.writer_protocol import address_of
 
 
 def main(directory: Path, node: int) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
 from oncekeeper.errors import KeyConflict, LogUnusable, SubmitFailed
 from oncekeeper.log.group_commit import Batches, Outcome
 from oncekeeper.log.port import Unsent
+from oncekeeper.storing.writer_protocol import MAYBE_STORED, NOT_STORED
 
 Commit = Callable[[Sequence[Batches]], tuple[list[Outcome], set[int]]]
 """Does ``store_together`` of oncekeeper/log/group_commit.py."""

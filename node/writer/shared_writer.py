@@ -1,4 +1,4 @@
-"""The process that takes submits from the programs of this machine (oncekeeper/delivery/writer_protocol.py).
+"""The process that takes submits from the programs of this machine (oncekeeper/storing/writer_protocol.py).
 
 While it commits, the next submits arrive, and they share the next commit. It keeps nothing that it has not answered
 for, so it may be killed at any moment: programs without an answer store their tasks by themselves.
@@ -20,9 +20,9 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.delivery import writer_protocol as protocol
-from oncekeeper.delivery.log_handle import LogHandle
 from oncekeeper.node.writer.rounds import Request, serve_round
+from oncekeeper.storing import writer_protocol as protocol
+from oncekeeper.storing.log_handle import LogHandle
 
 IDLE_S: Final = 30.0
 """After this long without a request the process ends, and gives its memory back."""

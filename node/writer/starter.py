@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.host.systems import IS_LINUX
+from oncekeeper.storing import writer_protocol as protocol
 
 LISTEN_AGAIN_S: Final = 2.0
 RESTART_S: Final = 10.0

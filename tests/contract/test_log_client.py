@@ -338,7 +338,7 @@ def test_a_conflict_after_some_were_stored_says_so(
         charge.submit_many([(1,), (3,)], keys=["1", "2"])
     assert [each.task_id for each in raised.value.submitted] == [keyed_id("mail", "1")]
 
-    monkeypatch.setattr("oncekeeper.delivery.posting.POST_TASKS", 1)
+    monkeypatch.setattr("oncekeeper.storing.posting.POST_TASKS", 1)
     route, _ = answering(
         (200, {"ids": ["1"]}), (409, {"error": "key '2': nothing was stored", "field": "key"})
     )

@@ -17,13 +17,13 @@ import pytest
 from oncekeeper import InvalidTask, KeyConflict, SubmitFailed, UnknownSubmit
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import as_named
-from oncekeeper.delivery import committer, writer_link
-from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.writer import starter
+from oncekeeper.storing import committer, writer_link
+from oncekeeper.storing import writer_protocol as protocol
 from tests.support.log_cluster import CLUSTER_ID
 from tests.support.log_suite import run
 from tests.support.shared_commits import Shop, listening, own_writes, played_writer, shop, writer

@@ -18,12 +18,12 @@ import pytest
 
 from oncekeeper import SubmitFailed, TimeIsUp
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.delivery import writer_link
-from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.embedded.plugin import EmbeddedPlugin
+from oncekeeper.storing import writer_link
+from oncekeeper.storing import writer_protocol as protocol
 from tests.support.key_files import ONE, write_keys
 from tests.support.log_cluster import CLUSTER_ID
 from tests.support.log_suite import run
@@ -160,7 +160,7 @@ def test_a_child_that_a_signal_handler_forks_in_a_submit_leaves_the_parents_answ
     moment = ("c_return", "append") if is_in_line else ("c_call", "send")
 
     def fork_there(frame, event, function):
-        is_ours = "delivery" in frame.f_code.co_filename and not children
+        is_ours = "storing" in frame.f_code.co_filename and not children
         if is_ours and (event, getattr(function, "__name__", "")) == moment:
             children.append(os.fork())
             if os.getpid() != parent:
@@ -300,7 +300,7 @@ atexit.register(app.client._lock.release)
 def test_threads_and_greenlets_of_gevent_use_the_writer(shop, writer, patches_threads):
     patch = f"import gevent.monkey; gevent.monkey.patch_all(thread={patches_threads})"
     using = """
-from oncekeeper.delivery import writer_link
+from oncekeeper.storing import writer_link
 writer_link.ANSWER_S = writer_link.ALONE_MAX = 1000
 app.client._ids._runs[:] = [(1000, 10**5)]
 link = app.client._committer._writer

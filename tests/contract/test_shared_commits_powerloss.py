@@ -24,7 +24,7 @@ PROGRAMS, TASKS = 3, 16
 PROGRAM = f"""
 import asyncio, os, sys, time
 from oncekeeper import App
-from oncekeeper.delivery import writer_link
+from oncekeeper.storing import writer_link
 
 app, name = App("shop", cluster=sys.argv[1]), sys.argv[2]
 told = os.open(sys.argv[1] + "/told", os.O_WRONLY | os.O_APPEND)

@@ -13,9 +13,9 @@ import pytest
 
 from oncekeeper import App
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.delivery import writer_link
-from oncekeeper.delivery import writer_protocol as protocol
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
+from oncekeeper.storing import writer_link
+from oncekeeper.storing import writer_protocol as protocol
 from tests.support.log_cluster import CLUSTER_ID, data_directory, working
 from tests.support.log_suite import everything
 

@@ -21,7 +21,7 @@ DELAY_S = 0.5
 
 
 def count_confirmations(confirmed):
-    from oncekeeper.delivery.writer_link import WriterLink
+    from oncekeeper.storing.writer_link import WriterLink
 
     def store(link, submits, real=WriterLink.store):
         answers = real(link, submits)

@@ -18,14 +18,14 @@ from oncekeeper.chaos.simulation import expected_outcomes
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop
 from oncekeeper.chaos.simulation.world import PARTITIONS, World
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.delivery import committer
-from oncekeeper.delivery.writer_protocol import MAYBE_STORED
 from oncekeeper.log import group_commit
 from oncekeeper.log.group_commit import Batches, Committed, Outcome
 from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.log.port import Appended, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.writer import rounds
+from oncekeeper.storing import committer
+from oncekeeper.storing.writer_protocol import MAYBE_STORED
 
 ROUND_S = 0.002
 ANSWER_S = 0.3

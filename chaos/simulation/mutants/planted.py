@@ -16,11 +16,10 @@ from oncekeeper.chaos.simulation.world import LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
-from oncekeeper.delivery import committer
 from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.coordinator import intake, joining, partitions
+from oncekeeper.node.coordinator import intake, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
@@ -51,6 +50,7 @@ from oncekeeper.raft.replica import Replica
 from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.segments import Segments
+from oncekeeper.storing import committer
 from oncekeeper.submits.owned import OwnedTasks
 from oncekeeper.worker import attempt_runner
 from oncekeeper.worker.results import KeptResults
@@ -178,7 +178,7 @@ PLANTS = (
     Plant(
         "joined-across-handlers",
         "single submits of different handlers are joined, and all get the handler of the first",
-        functools.partial(replaced, joining, "_options_of", lambda batch: batch.queue),
+        functools.partial(replaced, joined_tasks, "_options_of", lambda batch: batch.queue),
         {"bursts": True},
     ),
     Plant(

@@ -1,4 +1,4 @@
-"""Programs that submit single tasks in bursts, so that nodes join them (node/coordinator/joining.py)."""
+"""Programs that submit single tasks in bursts, so that nodes join them (node/coordinator/joined_tasks.py)."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.worker.takes import digest_of
+from oncekeeper.worker.arguments_digest import digest_of
 
 CODE = """
 import dataclasses, enum, typing, msgspec, pydantic

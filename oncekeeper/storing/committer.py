@@ -25,12 +25,12 @@ from contextvars import Context
 from copy import copy
 from typing import TYPE_CHECKING, Final
 
-from oncekeeper.delivery.log_handle import LogHandle
-from oncekeeper.delivery.writer_link import WriterLink
-from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
 from oncekeeper.errors import KeyConflict
 from oncekeeper.log.group_commit import Batches, Outcome
 from oncekeeper.log.port import UnknownAppend
+from oncekeeper.storing.log_handle import LogHandle
+from oncekeeper.storing.writer_link import WriterLink
+from oncekeeper.storing.writer_protocol import MAYBE_STORED, NOT_STORED
 
 if TYPE_CHECKING:
     import asyncio

@@ -17,9 +17,9 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.delivery import writer_protocol as protocol
-from oncekeeper.delivery.writer_protocol import MAYBE_STORED, NOT_STORED
 from oncekeeper.log.group_commit import Batches
+from oncekeeper.storing import writer_protocol as protocol
+from oncekeeper.storing.writer_protocol import MAYBE_STORED, NOT_STORED
 
 ANSWER_S: Final = 2.0
 """After this long without an answer, the program stores the same tasks by itself."""

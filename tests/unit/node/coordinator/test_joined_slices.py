@@ -17,7 +17,7 @@ from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dead_letters import notices
-from oncekeeper.node.coordinator.joining import TASK_BYTES_MAX, WINDOW_MS, join
+from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
 from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.worker.messages import Ended, Part, Report, Work
@@ -225,7 +225,7 @@ def test_workers_and_the_history_get_the_trace_of_each_task(takes: str, runs: in
         )
     assert told == traces
     node.answer_all()
-    assert {each.ids: (each.traceparent, each.results) for each in node.attempts} == {
+    assert {each.ids: (each.traceparent, each.results) for each in node.world.attempts} == {
         ids_of([number]): (trace, (b"%d" % number,)) for number, trace in traces.items()
     }
 
