@@ -118,7 +118,7 @@ def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms
     recovery_files.refuse_if_used(cluster)
     note_of(cluster.config).write(ran_until_ms or wall_ms(), is_exact=bool(ran_until_ms))
     if survives:
-        write_atomically(home / recovery.VOTES_ALONE, "")
+        write_atomically(home / recovery_files.VOTES_ALONE, "")
         signal_holder(cluster.node_lock(node), signal.SIGTERM)
         return f"{node} ends now. When it is started again, it recovers the cluster from its ledger"
     if backup is None:

@@ -19,7 +19,7 @@ from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.coordinator import intake, partitions
+from oncekeeper.node.coordinator import intake, joined_tasks, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
