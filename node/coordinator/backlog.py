@@ -1,9 +1,9 @@
 """Decides which waiting tasks a node keeps in memory (pure).
 
 A node has room for ``ready_max`` tasks that wait for a claim. The tasks of one handler in one queue are a *line*.
-No line may take all of the room, or the node would not even read the tasks that stand behind it. So a line gets no
-more than all lines leave free (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet
-Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
+No line may take all of the room, or the node would not even read the tasks that stand behind it. So a line may keep
+only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
 A line is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets much
 less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
@@ -35,7 +35,7 @@ from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import LineName, TaskSlice, is_delayed
 
 SLOW_PART = 16
-"""A slow line gets this part of the free room."""
+"""A slow line gets 1 / SLOW_PART of the free room."""
 SLOW_TASKS_MIN = 2  # of each partition: one is claimed, and the next one gets a place in the ledger's line
 OLD_MS = 86_400_000
 OLD_LOOKS = 288
@@ -53,9 +53,9 @@ class Backlog:
     _bodies: BodyRoom
 
     store: Delays | None = field(default=None, init=False)
-    """None: tasks cannot wait in the store without a time."""
+    """None if the store cannot keep tasks that have no due time."""
     _old_ms: int = field(default=0, init=False)
-    """Tasks that could run before this time (epoch) go to the store."""
+    """Tasks that have been ready to run since before this time (epoch) go to the store."""
     _old_look_ms: int | None = field(default=None, init=False)
     _stored_bytes: dict[LineName, int] = field(factory=dict, init=False)
     """The size of a task of each line that has left heavy tasks in the store."""
@@ -89,7 +89,7 @@ class Backlog:
         """Whether the line is slow, and its tasks beyond its room wait elsewhere.
 
         A log that gives each queue partitions of its own cannot be read again. There the tasks must be copied to
-        the store. That is worth it only if a limit holds for this handler alone.
+        the store. Copying pays only if this handler has a limit of its own.
         """
         if self._partitions.queues:
             return self.store is not None and self._gate.limits_handler(line[1])
@@ -104,12 +104,14 @@ class Backlog:
         return max(1, unused, self._settings.ready_max // SLOW_PART), counts.of(line)
 
     def wanted(self, line: LineName, partition: int) -> int:
-        """How many of its tasks that were left a line wants back: none while it has half of its share."""
+        """Returns how many tasks the line wants back from the log or the store; 0 while it has more than half of
+        its share."""
         share, waiting = self._share(line, partition)
         return share - waiting if 2 * waiting <= share and self._bodies.wants(line, partition) else 0
 
     def wanted_from_store(self, line: LineName, partition: int) -> int:
-        """The same, and no more than may fit: the others would be fetched only to be left again."""
+        """Like ``wanted``, but no more than fit into the room for bodies. Further tasks would be fetched in
+        vain."""
         wanted = self.wanted(line, partition)
         if size := self._stored_bytes.get(line):
             return min(wanted, max(1, self._bodies.free // 4 // size // max(1, len(self._partitions))))
@@ -127,8 +129,7 @@ class Backlog:
     # --- tasks in the log -------------------------------------------------------------------------------------
 
     def admit(self, partition: int, pieces: Iterable[TaskSlice]) -> Iterator[TaskSlice]:
-        """Yields those of the tasks that were just read for which there is room, and leaves the others in the
-        log."""
+        """Takes tasks that were just read. Yields those that have room, and leaves the others in the log."""
         for piece in pieces if self._partitions.queues else self._admitted(partition, pieces):
             if piece.weight:
                 self._bodies.add(piece)
@@ -163,7 +164,8 @@ class Backlog:
         """Returns the tasks that the line gets back from a second read, which went up to the offset ``end``."""
         left = self._partitions.left(partition).lines[line]
         share, waiting = self._share(line, partition)
-        # The read was no larger than the free room. A quick line takes all, so that none is read a third time.
+        # The read was no larger than the free room. A line that is not slow takes all its tasks, so that none is
+        # read a third time.
         room = share - waiting if self._overflows(line) else self._settings.ready_max
         since_ms = left.since_ms
         first, last = left.first, left.ranges[-1][1]
@@ -173,7 +175,7 @@ class Backlog:
             if low >= high or (piece.batch.queue, piece.batch.handler) != line or not _may_stay(piece):
                 continue
             since_ms, count = piece.ready_ms, high - low
-            if not self._is_old(since_ms):  # else it takes no room, because it goes to the store
+            if not self._is_old(since_ms):  # old tasks take no room, because they go to the store
                 count = max(0, min(room, count))
                 room -= count
                 if piece.weight and not self._bodies.takes(line, partition):
@@ -218,7 +220,8 @@ class Backlog:
         return piece.part(0, room), piece.part(room, piece.count - room)
 
     def _must_go(self, piece: TaskSlice) -> bool:
-        """Whether the tasks have held their position for too long. A paused partition has no tasks behind them."""
+        """Whether the tasks have held their position for too long. That does no harm in a paused partition, where
+        they hold up no other task."""
         is_old = piece.row is None and self._is_old(piece.ready_ms)
         return is_old and not self._partitions.is_paused(piece.partition)
 
@@ -226,7 +229,7 @@ class Backlog:
         return 0 < since_ms < self._old_ms and self._may_store
 
     def take_old(self, now_ms: int, wall_ms: int) -> list[TaskSlice]:
-        """At intervals, takes the tasks from the lanes that have held their position for too long."""
+        """At intervals, removes from the lanes all tasks that have held their position for too long."""
         if self._old_look_ms is not None and now_ms < self._old_look_ms:
             return []
         kept = self._ledger.settings

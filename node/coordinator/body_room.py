@@ -4,12 +4,12 @@ All other limits of the coordinator count tasks, which is enough while they are 
 tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state their
 tasks are: ready, running, waiting for a retry, or in doubt.
 
-As with the number of tasks (backlog.py), a line gets no more than all lines leave free. Its further tasks stay in
-the log or the store, and the node goes on to the tasks of other lines behind them.
+As with the number of tasks (backlog.py), a line may take only as many bytes as are still unused. Its further tasks
+stay in the log or the store, and the node goes on to the tasks of other lines behind them.
 
-Tasks are added when they come, but not subtracted when they go: there are many ways to go, and one that was
-forgotten would stop the node for ever. Instead the node counts again what it has, when the sum is high enough to
-hold a line back.
+Tasks are added when they come, but not subtracted when they go: tasks leave in many ways, and if the code missed
+one, the sum would grow until the node stops for ever. Instead the node counts again what it has, when the sum is
+high enough to hold a line back.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class BodyRoom:
         """When ``look`` must be called, because it has put off a count."""
 
     def add(self, piece: TaskSlice) -> None:
-        """A piece keeps its whole batch in memory."""
+        """Adds the bytes of the piece's whole batch, because a piece keeps that batch in memory."""
         if piece.weight:
             line = piece.batch.queue, piece.batch.handler
             self.total += piece.weight
@@ -54,7 +54,7 @@ class BodyRoom:
     def look(self, in_hand: Callable[[], Iterable[TaskSlice]], now_ms: int) -> None:
         """Counts again, if the result may matter. ``in_hand`` yields all pieces that the node has."""
         self.look_ms = None
-        if 3 * self.total <= self._bytes_max:  # even one line that has all of it wants more
+        if 3 * self.total <= self._bytes_max:  # no line is held back, even if it has all these bytes
             return
         if now_ms < self._count_ms:
             self.look_ms = self._count_ms
@@ -74,11 +74,12 @@ class BodyRoom:
         return self._lines[line] < self.free or self._is_left_out(line, partition)
 
     def wants(self, line: LineName, partition: int) -> bool:
-        """Whether the line should get tasks back that it has left: not before half of its room is free."""
+        """Whether the line should get more tasks from the log or the store: only when half of its room is free."""
         return 2 * self._lines[line] <= self.free or self._is_left_out(line, partition)
 
     def _is_left_out(self, line: LineName, partition: int) -> bool:
-        """Each partition gets one batch beyond the line's room. Otherwise the first ones could take all turns."""
+        """Whether the partition gets one batch beyond the line's room, because it has none in memory. Otherwise the
+        partitions that are read first could take all of the room."""
         return (line, partition) not in self._places and 4 * self.free > self._bytes_max
 
     def queue_wants(self, queue: str) -> bool:

@@ -1,4 +1,4 @@
-"""Decides what to propose to the ledger, and shares out its answers (pure).
+"""Decides what to propose to the ledger, and passes each answer on to the tasks that it concerns (pure).
 
 One proposal carries all settlements, rulings and claims that have gathered, and at most ``proposals_max``
 proposals are unanswered. So batches are small when the node is idle, and grow under load.
@@ -21,7 +21,7 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
 from oncekeeper.raft.ledger.limits import Scopes
 
-EXPIRED = "its expiry"  # who has cancelled the task, for people
+EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 
 
 class Claimer:
@@ -59,7 +59,7 @@ class Claimer:
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
     def looks_ms(self) -> Iterator[int | None]:
-        """Yields when something may have changed that it could propose."""
+        """Yields the times at which there may be something new to propose."""
         if self._working:
             yield self._stuck_look_ms
         if self._closings and not self.tickets:
@@ -68,7 +68,7 @@ class Claimer:
             yield self._gate.look_ms
 
     def look_at_classes(self) -> None:
-        """Notices how handlers are classed, and which have tasks that do not end."""
+        """Updates the class of each handler (learned_classes.py), and notes which handlers have stuck tasks."""
         self._learned += self._lanes.learn(self._ledger, self._state.now_ms)
         if self._state.now_ms >= self._stuck_look_ms:
             self._stuck_look_ms = self._state.now_ms + STUCK_MS
@@ -114,7 +114,8 @@ class Claimer:
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
-        # them is answered, as in Nagle's algorithm (RFC 896). But a limit may wait for the end of a task.
+        # them is answered, as in Nagle's algorithm (RFC 896). They do not wait while claims count against a limit,
+        # because other tasks may need their places.
         if commands or not (self.tickets or self._awaits_claim) or self._ledger.limits.charged:
             settles: list[Command] = []
             for session, settlements, closings in self._closings.gather():

@@ -57,7 +57,8 @@ class Coordinator:
         """Handles an event, and returns the effects to perform.
 
         ``now_ms`` is the machine's monotonic clock. ``wall_ms`` is the wall clock, for due times and the history.
-        Without ``is_last`` the caller has further events at hand. Then claims wait for those, and share a proposal.
+        ``is_last=False`` says that more events follow at once. Then claims wait for the last event, so that they
+        share a proposal.
         """
         state = self._state
         if type(event) is m.MoreToRead and not (state.partitions.more(event.partitions) or self._owes_look):
@@ -129,7 +130,8 @@ class Coordinator:
                 assert_never(event)
 
     def _look(self) -> None:
-        """Lets each duty do what has become possible. What comes last here takes up what the others have left."""
+        """Lets each duty do what has become possible. The order matters: later steps act on the results of earlier
+        ones."""
         state, intake = self._state, self._intake
         intake.look()
         self._claimer.look_at_classes()
@@ -150,7 +152,7 @@ class Coordinator:
         """Returns when the next Tick is needed (monotonic clock), or None if nothing waits for a time."""
         state = self._state
         times = [state.partitions.next_due_ms(), state.lanes.next_look_ms(), state.bodies.look_ms]
-        # A look that cannot be done now would stay due, and one Tick follow the other.
+        # Leave out times for work that is impossible now. Such a time would stay due, and cause endless Ticks.
         times += self._claimer.looks_ms()
         if state.session:
             times.append(state.suspects.next_look_ms())
@@ -202,7 +204,7 @@ class Coordinator:
 
     @property
     def has_dependents(self) -> bool:
-        """Whether tasks wait here for others, so that the node must tell which tasks end."""
+        """Whether tasks wait here for others, so that the node must send ``TasksEnded`` events."""
         return bool(self._state.dependents)
 
     @property
@@ -236,7 +238,7 @@ class Coordinator:
         yield from self._state.dependents.pieces()
         yield from self._state.copies.pieces()
         yield from self._intake.unconfirmed()
-        # After the others: this slice stays whole until the last of its tasks has ended.
+        # These come last, because a running slice still lists its finished tasks until all of them have ended.
         yield from self._state.working.pieces()
 
     def partition_views(self) -> list[PartitionView]:

@@ -65,9 +65,9 @@ def _message(piece: TaskSlice, at: int) -> bytes:
 
 
 def under_own_ids(piece: TaskSlice) -> tuple[TaskSlice, str]:
-    """Returns tasks whose ids were never given out, with other ids, and the reason for their dead letters.
+    """Gives new ids to tasks whose ids were never given out. Returns them, and the reason for their dead letters.
 
-    Their ids will be given out one day, and then belong to other tasks. So each dead letter gets an id of its own
+    The ledger will give out their old ids one day, to other tasks. So each dead letter gets an id of its own
     (``id_of_entry``), under which a person can look at it and retry it.
     """
     bodies = enumerate(piece.bodies, piece.offset)
@@ -93,8 +93,9 @@ def notices(
 ) -> tuple[TaskBatch, ...]:
     """Returns tasks that tell the application of dead letters or held suspects, if it wants to be told.
 
-    A task has one notice for each place in the log. It gets another place if a person retries it, and if a node
-    dies between parking it and settling it: then the leader appends it again, and it is tried once more.
+    There is one notice for each place that a task has in the log. A task gets a new place if a person retries it.
+    It also gets one if a node dies between parking and settling it: then the leader appends the task again, and it
+    is tried once more.
 
     A notice that would have more than ``bytes_max`` comes without the task's arguments.
     """

@@ -3,10 +3,10 @@
     read, not due --Defer--> store -- due_queue.py --> a piece with a row --claimed, run, settled--> dropped
                                                   |  retry: MoveDelayed, back to the store
 
-A former owner of the partition may have handed a task on already, and somebody may have rescheduled it since. So a
-task that every owner hands on (``is_kept``, which depends on the message alone) is always handed on first, however
-soon it is due. The store keeps a row that it has already, and the row alone says when the task is due. Otherwise a
-rescheduled task would run by the time in its message.
+A former owner of the partition may have handed a task on already, and somebody may have rescheduled it since. So
+the message alone decides whether a task goes to the store (``is_kept``), and every owner hands such a task on,
+however soon it is due. The store keeps a row that it has already, and the row alone says when the task is due.
+Otherwise a rescheduled task would run by the time in its message.
 
 A task that is due soon after it was submitted waits in memory. When its time has come, it is looked up in the store
 (``look_up``): it has a row there only if somebody rescheduled it, and then the row says when it is due. A piece
@@ -72,7 +72,7 @@ _Kept = tuple[TaskSlice, int]
 
 
 def is_kept(batch: TaskBatch) -> bool:
-    """Whether every owner of the partition hands the tasks of this message on to the store, at whatever time."""
+    """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
     return is_delayed(batch) and is_far(batch.due_ms - batch.submitted_ms)
 
 
@@ -165,7 +165,8 @@ class Delays:
     # --- to the store -----------------------------------------------------------------------------------------
 
     def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
-        """Lets the piece wait in the store until ``due_ms``. If its partition has a new owner, that one does it."""
+        """Lets the piece wait in the store until ``due_ms``. If its partition has a new owner, that node stores
+        it."""
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
@@ -202,8 +203,8 @@ class Delays:
             )
 
     def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
-        """Fetches the rows again that lines want back. ``wanted`` does not count those that are on their way, so
-        these must arrive first."""
+        """Fetches rows that were left in the store, if their lines have room again. Waits until the rows of the
+        last call have arrived, because ``wanted`` does not count them."""
         if self.left.tasks and not self._wanted:
             for row in self.left.take(wanted):
                 self._wanted.add(row)
@@ -227,7 +228,8 @@ class Delays:
             self._to_move.append((piece, due_ms))
 
     def _written(self, written: list[_Kept]) -> None:
-        """Tasks that wait for a queue which is not paused are due. A look may have been before the write."""
+        """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
+        have run before the write, and missed them."""
         self._note_dependents(written)
         self._due_queue.resumed(
             Delayed(due_ms, piece.partition, piece.offset, piece.count)
@@ -312,8 +314,8 @@ class Delays:
     # --- from the store ---------------------------------------------------------------------------------------
 
     def look(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
-        """Yields what to write, and if ``is_open`` what to fetch because it is due,
-        for about ``room`` tasks at most."""
+        """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
+        most."""
         if self._to_defer or self._to_move:
             yield from self._writes()
         self._is_open = is_open
@@ -498,5 +500,5 @@ def _way(batch: TaskBatch) -> str:
 
 
 def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
-    way = RUN if has_no_time(due_ms) else _way(piece.batch)  # its turn in the queue had come already
+    way = RUN if has_no_time(due_ms) else _way(piece.batch)  # the task has waited in its queue already
     return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)

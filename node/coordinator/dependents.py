@@ -5,12 +5,13 @@
                            `-- the awaited task ended --> looked at again: it runs, or waits for the next
 
 Only the ledger says what was executed, and "executed" is final. So a dependent never starts early, whatever was
-lost or forgotten here: the worst that can happen is that nobody looks at it again. This is why every way to miss
-the end of a task has a second look: when this node gets a partition, after a snapshot, and again at intervals.
+lost or forgotten here: the worst that can happen is that nobody looks at it again. The node may miss the end of a
+task, so it looks at its dependents again when it gets a partition, after a snapshot, and at intervals.
 
-A dependent waits for one task at a time, the last of those that are not executed, and for a failed one first. Then
-a group of a million tasks costs a few looks, and not one for each of them. But the failure of any of them cancels
-a dependent with ``if_fails="cancel"``, also if the awaited one never ends. So that is looked at at intervals, too.
+A dependent waits for one task at a time: for a failed one if there is any and ``if_fails`` is "wait", else for the
+last one that is not executed. So a group of a million tasks costs a few looks, and not one look for each task. With
+``if_fails="cancel"``, the failure of any task of the group cancels the dependent, even if the awaited task never
+ends. So the node also checks such dependents at intervals.
 
 In the store the row of such a task has no due time, but a number made from the awaited id (``when_executed`` in
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
@@ -41,9 +42,10 @@ HERE_MS = 2_000
 HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
-"""How many rows of the store this node knows by the tasks that they wait for. It finds the others at intervals."""
+"""How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals."""
 _STARTED = frozenset({"retry", "released", "testimony", "ruled"})
-"""Why the ledger lets a task wait that was claimed before. The tasks before it had been executed then."""
+"""The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
+been executed."""
 
 
 class Before(NamedTuple):
@@ -75,7 +77,7 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
 
 
 def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
-    """Returns the tasks before a dependent that starts now which did not take effect."""
+    """For a dependent that starts now, returns which of the tasks before it did not take effect."""
     if batch.if_fails != "run":
         return NO_IDS  # it starts only if all of them did
     runs: list[tuple[int, int]] = []
@@ -85,7 +87,7 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
         if span.outcome is not Outcome.EXECUTED:
             part = batch.after.part(at, span.count)
             runs += part.runs  # the ledger never forgets that one of these was executed
-            if span.outcome is not Outcome.NEW:  # else it is forgotten, and nobody can say that it failed
+            if span.outcome is not Outcome.NEW:  # a forgotten keyed task is NEW, and may have succeeded
                 keys += part.keys
         at += span.count
     return Ids(tuple(runs), tuple(keys))
@@ -96,7 +98,7 @@ def _at(ids: Ids, at: int) -> TaskId | None:
 
 
 def key_of(task_id: TaskId) -> int:
-    """Returns 40 bits of an id. If two awaited tasks have the same, a dependent is looked at once too often."""
+    """Returns 40 bits of an id. If two awaited tasks share these bits, that only costs a needless look."""
     return task_id & ((1 << 40) - 1) if isinstance(task_id, int) else int.from_bytes(task_id[:5], "big")
 
 
@@ -146,8 +148,9 @@ class Dependents:
         found = look_before(self._ledger, piece.batch)
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
-        # The ledger forgets keyed tasks that were executed. But if this one was started, they had been. (Only for
-        # such tasks: after a restore, others were claimed without having started.)
+        # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks
+        # before it had been executed. (This shortcut is only for keyed tasks, because after a restore a task may
+        # count as claimed although it never started.)
         return Before(None, None) if self._has_started(piece) else found
 
     def _has_started(self, piece: TaskSlice) -> bool:
@@ -176,7 +179,7 @@ class Dependents:
         return bool(self._cancels)
 
     def take_cancels(self) -> list[tuple[str, list[TaskSlice]]]:
-        """Returns what to cancel, each time with the reason. Keyed ids are apart from others."""
+        """Returns groups of pieces to cancel, each with its reason. No group mixes keyed ids and range ids."""
         cancels, self._cancels = self._cancels, {}
         return [(by, pieces) for (by, _), pieces in cancels.items()]
 
@@ -260,7 +263,8 @@ class Dependents:
         self._epochs = dict(epochs)
 
     def unknown(self, rows: Iterable[Delayed]) -> list[Delayed]:
-        """Returns the rows of the store without those that this node knows to wait for one task only."""
+        """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only
+        the end of its awaited task can free it."""
         return [row for row in rows if not self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {}).get(row)]
 
     # --- what people see ----------------------------------------------------------------------------------------

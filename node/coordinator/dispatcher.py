@@ -114,7 +114,7 @@ class Dispatcher:
             self._not_started(closing)
             return
         info = self._lanes.last_info(closing.piece)
-        # Now, and not when it is settled: the ledger may be slow, and the workers are free.
+        # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
         if is_unfit(closing, ended, info) and self._other_apps.leaves(closing.piece.ids):
             self._closings.append(closing.ended(Result.RELEASED))

@@ -13,7 +13,7 @@ need not tell us when they delete or move a row.
 
 A row waits in the wheel until it is due. From then on its tasks are *busy*, until they have been settled, moved or
 enqueued. If they are loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run
-twice. After a crash, or on another node, it is fetched again, and the ledger says which of its tasks have run.
+twice. After a crash, or on another node, the row is fetched again, and the ledger says which of its tasks have run.
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/timing_wheel.py.
@@ -296,11 +296,12 @@ class DueQueue:
         return ours
 
     def put_off(self, rows: Sequence[Delayed]) -> None:
-        """These rows of a FetchDue were not fetched, because the answer was large enough. They are the next."""
+        """These rows of a FetchDue were not fetched, because the answer was large enough. The next fetch begins
+        with them."""
         self._due[False].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
 
     def settled(self, row: Delayed, offset: int, count: int) -> None:
-        """The ledger has these tasks of a fired row executed, dead or cancelled, or they were parked."""
+        """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
         self._settled.append(row if count == row.count else part_of(row, offset, count))
 
     def forget(self, place: LogPosition) -> None:
@@ -308,12 +309,12 @@ class DueQueue:
         self._drops.append(place)
 
     def moved(self, row: Delayed, offset: int, count: int, due_ms: int) -> None:
-        """The store has moved these tasks of a fired row to another due time, durably."""
+        """The store has moved these tasks of a due row to another due time, durably."""
         self.left(row, offset, count)
         self.stored((msgspec.structs.replace(row, offset=offset, count=count, due_ms=due_ms),))
 
     def again(self, row: Delayed, offset: int, count: int) -> None:
-        """Fetches these tasks of a fired row again before they run. They waited in memory, and somebody may have
+        """Fetches these tasks of a due row again before they run. They waited in memory, and somebody may have
         deleted or moved them in the store meanwhile."""
         if row.partition in self._known:
             part = part_of(row, offset, count)
@@ -321,7 +322,7 @@ class DueQueue:
             self._due[part.then == ENQUEUE].append(part)
 
     def left(self, row: Delayed, offset: int, count: int) -> None:
-        """This node has finished with these tasks of a fired row."""
+        """This node has finished with these tasks of a due row."""
         self._busy.remove(row if count == row.count else part_of(row, offset, count))
 
     def drops(self) -> list[LogPosition]:

@@ -98,9 +98,10 @@ class FairQueues:
     def push(
         self, piece: TaskSlice, handler: str, now_ms: int, priority: int = 0, since_ms: int | None = None
     ) -> None:
-        """Lines the piece up. One that comes back before it ran has its old place again.
+        """Adds the piece to its line. A piece that comes back before it ran gets its old place again.
 
-        ``since_ms``: if a limit holds for the piece, since when it could run, by the clock of ``now_ms``.
+        ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
+        ``now_ms``.
         """
         piece.enter(SliceState.READY)
         is_due = piece.row is not None or (piece.is_delayed and piece.batch.then != ENQUEUE)
@@ -123,14 +124,14 @@ class FairQueues:
             line = queue.lines[handler, is_due] = Line(queue, handler, is_due)
         if not line.pieces or piece.turn > _turn_of(line.pieces[-1]):
             line.pieces.append(piece)
-        else:  # in front of an equal turn, which is the rest of the same piece
+        else:  # a piece with an equal turn is the rest of this piece, and stays behind it
             bisect.insort_left(line.pieces, piece, key=_turn_of)
         self._counts.add(piece, piece.count)
         queue.tasks += piece.count
 
     def next_line(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Line | None:
-        """Returns the line whose first task is next, but none of ``paused`` queues or ``blocked`` (queue,
-        handler)."""
+        """Returns the line whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
+        handler."""
         best: Line | None = None
         for queue in self._queues.values():
             if (
@@ -177,7 +178,7 @@ class FairQueues:
         ]
 
     def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-        """Takes out and returns all pieces that are meant."""
+        """Takes out and returns all pieces for which ``is_meant`` is true."""
         dropped: list[TaskSlice] = []
         for queue in list(self._queues.values()):
             for line in list(queue.lines.values()):

@@ -71,7 +71,7 @@ class Claiming(msgspec.Struct):
     """How long after ``asked_ms`` the tasks may start; 0: at any time."""
     lane: int = 0
     turn: tuple[int, int] = (0, 0)
-    """Of the first piece, in the ledger's line for these limits."""
+    """The turn of the first piece in the ledger's line for these limits."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property
@@ -103,14 +103,14 @@ class _Running(msgspec.Struct):
     handed_ms: int
     remaining: int
     is_overtaken: bool = False
-    """Whether a look found it here while later work of its handler had come back."""
+    """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
 
 
 class _Front(msgspec.Struct):
     """How far the workers have got with the work of one handler."""
 
     number: int
-    """Of the latest work of which something was reported."""
+    """The highest number of a Work that a worker has reported on."""
     reported_ms: int
 
 
@@ -153,7 +153,7 @@ class Working:
         found = set()
         for number, running in self._running.items():
             if running.handed_ms > before_ms:
-                break  # so is all that follows
+                break  # all further work was handed over even later
             handler = running.piece.batch.handler
             front = self._fronts.get(handler)
             if front is None or front.reported_ms <= before_ms or running.is_overtaken:

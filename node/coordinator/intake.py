@@ -55,7 +55,8 @@ class Intake:
         self._confirming: dict[int, list[TaskSlice]] = {}
 
     def look(self) -> None:
-        """Sorts the pieces again whose time has come, that were cancelled, or that have waited for too long."""
+        """Sorts pieces again if their time has come, if they were cancelled, or if they have waited for too
+        long."""
         now_ms = self._state.now_ms
         for piece in (*self._partitions.due(now_ms), *self._lanes.drop_cancelled(now_ms)):
             self.back(piece)
@@ -156,7 +157,7 @@ class Intake:
             self._sort(piece)
 
     def _may_join(self, piece: TaskSlice) -> bool:
-        """Whether nothing depends on when each task of this line was submitted, and on their exact order."""
+        """Whether tasks of this line may be joined: nothing depends on their submit times or their exact order."""
         queue, handler, info = piece.batch.queue, piece.batch.handler, self._lanes.info(piece)
         if info is None or info.expires_ms or self.may_have_run(piece):
             return False
@@ -215,7 +216,7 @@ class Intake:
         return due_by_message(piece) > self._state.wall_ms or not self.may_have_run(piece)
 
     def back(self, piece: TaskSlice) -> None:
-        """Sorts a piece again that has waited. If it came from the store, it is first fetched from there again,
+        """Sorts a piece again after it has waited. If it came from the store, it is first fetched from there again,
         because somebody may have rescheduled it meanwhile."""
         if piece.row is None or self._state.delays is None:
             piece.enter(SliceState.SORTING)
@@ -296,7 +297,8 @@ class Intake:
         return True
 
     def _look_at_dependents(self) -> None:
-        """Sorts those again whose awaited task has ended, and stores those that wait for long."""
+        """Sorts dependents again if their awaited task has ended, and stores dependents that have waited for
+        long."""
         for piece in self._dependents.freed.take():
             piece.ready_ms = self._state.wall_ms
             self.back(piece)
@@ -309,8 +311,8 @@ class Intake:
         """Whether this node was told not to serve the queue of the piece."""
         if self._forwarding.serves(piece.batch.queue) or self._partitions.queues:
             return False
-        # Another node could not see how old the task is. So this node claims it, and puts it in doubt. When the
-        # doubt is over, the ledger knows the task, and another node may run it.
+        # If we forwarded a task that may have run, the next node could not see how old it is. So this node claims
+        # it, and puts it in doubt. When the doubt is over, the ledger knows the task, and another node may run it.
         if not self.may_have_run(piece):
             return True
         return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)
@@ -338,7 +340,7 @@ class Intake:
         return itertools.chain(self._unsure, *self._confirming.values())
 
     def confirmed(self, ticket: int) -> None:
-        """Sorts pieces after a Confirm: what our replica says of them now is newer than our reading of them."""
+        """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirming.pop(ticket)
         if self._state.delays is not None:
             pieces = [piece for piece in pieces if not self._state.delays.confirmed(piece)]
@@ -409,7 +411,7 @@ class Intake:
             return
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
             self._state.delays.again(piece)
-        # These waited because a reschedule had paused them in the ledger. It may have changed nothing.
+        # A reschedule has held these tasks in the ledger. It may have left their due times as they were.
         for piece in self._partitions.take_early(partitions):
             self.back(piece)
         self._state.delays.changed(partitions)

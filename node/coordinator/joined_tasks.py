@@ -1,11 +1,11 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (pure).
 
 Each single submit is a row of the log, with a header of its own. Rows of one read are joined if they differ only
-in id, key, body, ``traceparent``, and in when and by whom they were submitted. The ledger, the work journal and
-the history pay for each run of ids. Each program counts its ids up, so a joined slice has its tasks in the order of
-their ids. Keyed tasks stay in the order of the log.
+in id, key, body, ``traceparent``, and in when and by whom they were submitted. The cost for the ledger, the work
+journal and the history grows with the number of runs of consecutive ids. Each program counts its ids up, so a
+joined slice has its tasks in the order of their ids. Keyed tasks stay in the order of the log.
 
-Nobody must see that tasks were joined:
+Joining must not change what users see:
 
 - each task keeps its header and its offset (``JoinedSlice`` in slices.py);
 - only tasks that were stored at nearly the same time change places;
@@ -27,12 +27,13 @@ from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 WINDOW_MS = 50
 """Tasks are joined if they were stored within this time."""
 AGE_PART = 8
-"""Old tasks are also joined if they were stored within this part of their age."""
+"""Old tasks are also joined if they were stored within 1 / AGE_PART of their age."""
 JOINED_TASKS_MAX = 1024
 TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
-"""Of the bodies of a joined slice, as of a row of the log: one message to a worker may carry all of them."""
+"""The limit for all bodies of a joined slice. It equals that of a row of the log, because one message to a worker
+may carry all of them."""
 
 _options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate")
 
@@ -110,7 +111,7 @@ def _joined(group: _Group) -> TaskSlice:
         ids=ids,
         bodies=tuple([member.batch.bodies[0] for member in members]),
         keys=(),
-        # The newest time: a front of the log's reach that covers it covers all (node/session/reach.py).
+        # Use the newest time: if the log's reach covers it, it covers all members (node/session/reach.py).
         submitted_ms=max([member.batch.submitted_ms for member in members]),
         submitted_by="",
     )

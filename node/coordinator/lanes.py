@@ -12,14 +12,14 @@ the rate stops growing, and so does the claim.
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
 
 *Long* tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
-these are for short tasks, which so never wait behind long ones. While a task does not come back from the
-workers (``Working.stuck`` in in_flight.py), its handler counts as long, too.
+these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
+the workers (``Working.stuck`` in in_flight.py), its handler counts as long, too.
 
-An I/O handler that turns out to compute moves to the lane COMPUTING, and back if it does not any more. All its
-tasks move with it, those that wait and those that run. So their counts stay right.
+An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
+its tasks move with it, those that wait and those that run. So their counts stay right.
 
-Tasks that must run apart have few processes, and so a lane of their own. Otherwise they would take the slots of
-other tasks while they wait for a process.
+Tasks that must run *apart*, each in a process of its own, have their own lane, because there are few such
+processes. Otherwise they would take the slots of other tasks while they wait for a process.
 
 Which of the waiting tasks is next: see fair_queues.py.
 """
@@ -57,7 +57,7 @@ GROWTH = 2.0
 RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
 UNKNOWN_KIND = "?"  # the lane of handlers that no worker knows: their tasks become dead letters
 UNKNOWN_SLOTS = 64
-AHEAD_US = 1_000_000  # no long task is claimed ahead of its turn behind tasks that take longer than this
+AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
 LEARNED_LOOK_MS = 50
 CANCELLED_LOOK_MS = 1_000
 """A look for cancelled tasks goes over all waiting tasks, so all cancellations of this time share one look."""
@@ -98,7 +98,7 @@ class Lane:
     slots: int
     _settings: CoordinatorSettings
     _learned: LearnedClasses
-    _ahead: int = 0  # how many of the slots are no places to run, but for tasks that are claimed ahead
+    _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
     number: int = 0  # its name in the ledger's line for limits
 
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
@@ -112,7 +112,7 @@ class Lane:
         return flow
 
     def length(self, name: str) -> str:
-        """Whether tasks of the handler are claimed as short or long ones now."""
+        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN."""
         flow = self.handler(name)
         if flow.length is None:
             flow.length = LONG if flow.stuck else self._learned.length(name)
@@ -161,8 +161,8 @@ class Lane:
         return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
 
     def _would_wait(self, name: str) -> bool:
-        """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would hold the place of
-        one that another node could start."""
+        """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up
+        a place in which another node could start a task."""
         running = (flow for other, flow in self._handlers.items() if flow.outstanding or other == name)
         return any(flow.run_us > AHEAD_US or flow.run_us == RUN_US_UNKNOWN for flow in running)
 
@@ -171,15 +171,15 @@ class Lane:
             flow.stuck, flow.length = name in handlers, None
 
     def look_at_lengths(self) -> None:
-        """The handlers may have other lengths now."""
+        """Forgets the cached lengths of the handlers, because they may have changed."""
         for flow in self._handlers.values():
             flow.length = None
 
     def chunk(self, name: str, work_ms: int, tasks_max: int, now_ms: int) -> int:
         """How many tasks one Work holds: about ``work_ms`` of running.
 
-        Tasks that wait for others run side by side. So that is the number of tasks that are finished in this time,
-        but no more than a part of the slots, so that all workers get some.
+        Tasks that wait for I/O run side by side. So a Work may also hold as many tasks as the pool finishes in this
+        time, but no more than an eighth of the slots, so that all workers get some.
         """
         flow = self.handler(name)
         alone = int(work_ms * 1000.0 / flow.run_us)
@@ -258,7 +258,8 @@ class Lanes:
         self._settings = settings
         self.handlers: Mapping[str, HandlerInfo] = {}
         self._ever: dict[str, HandlerInfo] = {}
-        """The same, and those that the application had before it was changed. Some of their tasks may still run."""
+        """The present handlers, and those that the application had before it was changed. Some of their tasks may
+        still run."""
         self._strays: Counter[tuple[str, str]] = Counter()
         """Claimed tasks of handlers that no worker knows, by handler and queue."""
         self.learned = LearnedClasses()
@@ -307,8 +308,7 @@ class Lanes:
         return self.handlers.get(piece.batch.handler)
 
     def last_info(self, piece: TaskSlice) -> HandlerInfo:
-        """Returns what is known of the handler of tasks that a worker has got, also if the application has lost it
-        meanwhile."""
+        """Returns the handler of tasks that a worker has got, even if it was removed from the application since."""
         return self._ever[piece.batch.handler]
 
     def of(self, piece: TaskSlice) -> Lane:
@@ -400,8 +400,8 @@ class Lanes:
         return self.learned.corrections(now_ms)
 
     def _move(self, handler: str, now_ms: int) -> None:
-        """Moves a handler to the lane COMPUTING, or back. Its tasks that run are counted in the new lane, too, and
-        end where they are."""
+        """Moves a handler to the lane COMPUTING, or back. Its tasks that run are counted in the new lane, too, but
+        finish in their present process."""
         lanes = self._lanes[IO], self._lanes[COMPUTING]
         old, new = reversed(lanes) if handler in self._computing else lanes
         waiting = old.waiting.take_out(lambda piece: piece.batch.handler == handler)
@@ -423,7 +423,7 @@ class Lanes:
         return self._cancelled_look_ms if self._cancelled else None
 
     def drop_cancelled(self, now_ms: int) -> list[TaskSlice]:
-        """Take out and return the pieces with cancelled tasks.
+        """Takes out and returns the pieces with cancelled tasks.
 
         The ledger forgets that a task was cancelled after some weeks, and a queue may be paused for longer. So a
         cancelled task must not wait here for its claim.
@@ -437,7 +437,7 @@ class Lanes:
         return self.take_out(_holds_some(ids) if ids is not None else lambda piece: True)
 
     def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
-        """Takes out and returns all waiting pieces that are meant."""
+        """Takes out and returns all waiting pieces for which ``is_meant`` is true."""
         return [piece for lane in self for piece in lane.waiting.take_out(is_meant)]
 
     def by_queue(self) -> dict[str, tuple[int, int]]:

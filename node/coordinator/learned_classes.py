@@ -31,7 +31,7 @@ IO_US = 10_000
 AVERAGED_TASKS = 100
 """The average is over about this many of the last tasks. One task of 10 s among a hundred makes a handler long."""
 SURE_TASKS = 5
-"""Fewer tasks than this say nothing."""
+"""A node's measurements of a handler count only from this many tasks on."""
 AGAIN_MS = 10_000
 """How long a node waits before it contradicts the ledger again. The nodes may measure different times."""
 
@@ -40,7 +40,7 @@ IO, CPU = "io", "cpu"
 
 
 class Average:
-    """A time that the last tasks of a handler took on this node."""
+    """The average time that the last tasks of a handler took on this node."""
 
     __slots__ = ("changed_ms", "tasks", "us")
 
@@ -78,7 +78,7 @@ class TaskTimes:
         return SHORT if self.run.us < SHORT_US or before == UNKNOWN else before
 
     def kind(self, before: str) -> str:
-        """As ``length``."""
+        """Like ``length``, but returns IO or CPU."""
         if self.computed.tasks < SURE_TASKS:
             return before
         if self.computed.us > CPU_US:
@@ -111,7 +111,8 @@ class LearnedClasses:
         return times
 
     def length(self, handler: str) -> str:
-        """Returns SHORT, LONG or UNKNOWN. The ledger decides; our own times only until it knows the handler."""
+        """Returns SHORT, LONG or UNKNOWN. The ledger decides. Until it knows the handler, this node's own
+        measurements do."""
         info = self.handlers.get(handler)
         if info is None:
             return SHORT  # no worker knows it, so its tasks are not run
@@ -167,7 +168,8 @@ class LearnedClasses:
         return f"{computes}, and it is CPU above {CPU_US // 1000} ms"
 
     def corrections(self, now_ms: int) -> list[PutClass]:
-        """Returns what to propose, because the ledger says otherwise."""
+        """Returns the classes to propose, for handlers whose class in the ledger differs from this node's
+        finding."""
         found = []
         for handler, times in self._times.items():
             info = self.handlers.get(handler)
@@ -175,7 +177,7 @@ class LearnedClasses:
                 continue
             kind, length = IO if info.kind == IO else CPU, LONG if info.length == LONG else UNKNOWN
             before = self.known.get(handler) or HandlerClass(kind, length)
-            # What the code declares waits, too: other nodes may run other code, and contradict.
+            # A declared class also waits for AGAIN_MS, because other nodes may run code that declares another.
             if now_ms - times.computed.changed_ms < AGAIN_MS:
                 kind = before.kind
             elif is_learned(info):

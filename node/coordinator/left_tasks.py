@@ -15,20 +15,21 @@ from oncekeeper.log.delay_port import Delayed
 from oncekeeper.node.coordinator.slices import LineName
 
 RANGES_MAX = 20_000
-"""Noted ranges of one partition. With more, a line's last range grows instead, also over tasks of other lines."""
+"""How many ranges are noted for one partition. Beyond that, a line's last range grows instead, and then also covers
+tasks of other lines."""
 ROWS_MAX = 200_000
-"""Noted rows of a node. Each takes some 300 bytes."""
+"""How many rows a node notes. Each takes some 300 bytes."""
 
 
 @dataclass(slots=True)
 class LeftLine:
-    """From ``first`` on, all tasks of the line that were read are left, except delayed ones."""
+    """From ``first`` on, all tasks of the line that were read have been left in the log, except delayed ones."""
 
     since_ms: int
     """Since when the first of them could run (epoch), or an earlier time; 0: unknown."""
     tasks: int = 0
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
-    """They contain all of these tasks. So a read can skip what lies between them."""
+    """Ranges of offsets that contain all of these tasks. So a read can skip what lies between them."""
 
     @property
     def first(self) -> int:
@@ -60,7 +61,7 @@ class LeftTasks:
         line.tasks += count
 
     def taken(self, name: LineName, end: int, count: int, since_ms: int) -> None:
-        """The line has no tasks below ``end`` any more. It had ``count`` of them."""
+        """Notes that the line has taken back all its ``count`` tasks below the offset ``end``."""
         # The line goes to the end, so that the lines take turns at being read.
         line = self.lines[name] = self.lines.pop(name)
         while line.ranges and line.ranges[0][1] <= end:

@@ -28,9 +28,10 @@ LIMITED_SINCE = 2
 """The version of the ledger that brought limits."""
 LOOK_MS_MIN, LOOK_MS_MAX = 20, 500
 ANSWERS = 4
-"""Tasks may start after as many times the ledger's time to answer: a busy machine also starts them slowly."""
+"""A claimed task gets this multiple of the ledger's answer time to start, because a busy machine also starts tasks
+slowly."""
 FADING = 0.9
-"""How much of the longest answer is still expected after the next answer."""
+"""The remembered longest answer time shrinks by this factor with each new answer."""
 CLOCKS_DIFFER_MS = 1_000
 
 
@@ -54,7 +55,7 @@ def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
 
 
 def too_many_reserved(reserved: int, slots: Mapping[str, int]) -> str:
-    """Returns the rule that so many reserved slots of all queues break; "" if they fit."""
+    """Returns an error text if all queues together reserve too many slots; "" if the slots fit."""
     most = max(0, slots.get("io", 0) - 1)
     if reserved <= most:
         return ""
@@ -70,7 +71,7 @@ class LimitGate:
         self._declaring: dict[str, PutLimit] = {}  # in a proposal that the ledger has not answered
         self._session = self._now_ms = 0
         self._revision = -1
-        self._answer_ms = 0.0  # how long the ledger needed for its slow answers of late
+        self._answer_ms = 0.0  # how long the ledger's slowest recent answers took
         self._weights: dict[str, int] = {}
         self.reserved: dict[str, int] = {}
         """For each queue that has some: how many slots long tasks of other queues do not take."""
@@ -80,12 +81,12 @@ class LimitGate:
     # --- what the code declares -------------------------------------------------------------------------------
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
-        """Notes the application's limits. Those that earlier code declared, and this one does not, end."""
+        """Notes the application's limits. Limits that only its earlier code declared are removed."""
         declared = declared_limits(handlers)
         apps = {info.app for info in handlers.values()}
 
         def is_ours(scope: str, limit: Limit) -> bool:
-            """Other nodes may run another application, or a newer one. What only they declare stays."""
+            """Other nodes may run another application, or a newer one. Their limits must stay."""
             kind, _, name = scope.partition(":")
             return limit.owner == "code" and (name in handlers if kind == "handler" else limit.by in apps)
 
@@ -195,7 +196,7 @@ class LimitGate:
     def start_within_ms(self, scopes: Scopes) -> int:
         """Returns how long after they were claimed tasks must have started; 0: at any time.
 
-        This time shortens what is left of a rate, so it is as short as the ledger's answers allow.
+        A longer time lowers the rate that tasks can reach, so it is as short as the ledger's answers allow.
         """
         limits = (self._ledger.limits.by_scope.get(scope) for scope in scopes)
         windows = [limit.window_ms for limit in limits if limit is not None and limit.starts]

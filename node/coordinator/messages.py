@@ -269,8 +269,8 @@ class Park(msgspec.Struct, frozen=True):
     has_attempt: bool
     """Whether the tasks were claimed. Then a later ``Remember`` holds the attempt that says how they ended."""
     notices: tuple[TaskBatch, ...] = ()
-    """Tasks that tell the application of it. They are appended to the log once ``tasks`` are stored. After a crash
-    that may happen again, but they have keys."""
+    """Tasks that tell the application about the parked tasks. They are appended to the log once ``tasks`` are
+    stored. After a crash they may be appended again, but their keys make them run only once."""
 
 
 class Confirm(msgspec.Struct, frozen=True):

@@ -1,8 +1,8 @@
 """Whether another node has a handler that this node's application lacks, or has with other arguments (pure).
 
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
-handler waits on an old node until that node is restarted, or another one gets its partition. Only if no other node
-has the handler either is the task a dead letter.
+handler waits on an old node until that node is restarted, or another one gets its partition. The task becomes a
+dead letter only if no node has the handler.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
 other arguments. Such a task has not started, so its claim is given back, and it uses up no retry.
@@ -19,7 +19,7 @@ from oncekeeper.dedup.runmap import RunMap
 ASKING_LOOK_MS = 50
 KNOWN_LOOK_MS = 1_000
 LOOK_US = 200
-"""The time between two looks at waiting tasks of one handler. A look takes some 10 µs. After a way back to older
+"""The time between two looks at waiting tasks of one handler. A look takes some 10 µs. After a rollback to older
 code, programs may submit tasks of a new handler for hours. To look at 100,000 each second would take that whole
 second, and the node would lose its lease."""
 TRUSTED_MS = 5_000
@@ -54,7 +54,8 @@ class OtherApps:
         return True
 
     def unfit_wait_ms(self, handler: str, ids: Ids, now_ms: int) -> int:
-        """As ``wait_ms``, for tasks of a handler that this node has. All of them must be alike in ``unfit``."""
+        """As ``wait_ms``, for tasks of a handler that this node has. All ``ids`` must have the same value in
+        ``unfit``."""
         if not self.unfit or not self.unfit.spans(ids)[0][1]:
             return 0
         wait_ms = self.wait_ms(handler, now_ms)
@@ -99,7 +100,8 @@ class OtherApps:
         not answer."""
         self._asking = frozenset()
         self._last_look_us = {name: us for name, us in self._last_look_us.items() if us > 1000 * now_ms}
-        # Old answers are forgotten. What was unsure then says nothing about the nodes that do not answer today.
+        # Old answers are forgotten. Otherwise a node that was silent long ago would shorten the wait for a node
+        # that is silent now.
         self._answers = {
             handler: answer
             for handler, answer in self._answers.items()

@@ -25,7 +25,7 @@ from oncekeeper.raft.ledger.commands import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
 READ_AGAIN_MIN = 256
-"""Tasks of a second read. Most of them may belong to other lines."""
+"""A second read asks for at least this many tasks, because most of them may belong to other lines."""
 
 
 class Offsets:
@@ -98,7 +98,7 @@ class _Partition:
     """Whether tasks were appended while the partition was being read. The read may have missed them."""
     left: LeftTasks = field(default_factory=LeftTasks)
     reads_again: LineName | None = None
-    """The line whose tasks are being read that were left in the log; None: the read goes on behind
+    """During a second read: the line whose left tasks are being read. None if the read continues at
     ``next_offset``."""
     left_hidden: bool = False
     """Whether the log did not return tasks that had been left there."""
@@ -261,7 +261,8 @@ class Partitions:
     def take_back(
         self, number: int, line: LineName, pieces: list[TaskSlice], end: int, since_ms: int
     ) -> None:
-        """These are all tasks below ``end`` that the line had left in the log. They are in memory again."""
+        """Notes that ``pieces`` are in memory again. They are all that the line had left in the log below
+        ``end``."""
         partition = self._owned[number]
         for piece in pieces:
             partition.offsets.reopen(piece.offset, piece.count)
@@ -272,14 +273,14 @@ class Partitions:
     ) -> list[m.Read]:
         """Returns what to read next, for at most about ``room`` tasks.
 
-        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many of the tasks
-        that it has left in a partition a line wants back.
+        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a line
+        wants back, of those that it has left in a partition.
         """
         reads = []
         for number, partition in self._owned.items():
             if room <= 0:
                 break
-            # Second reads may fill a second window, because tasks in memory may be waiting for left ones.
+            # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
             in_memory = partition.in_memory()
             if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
                 continue

@@ -1,11 +1,11 @@
-"""Finds the tasks that waited in the log's store for their queue to be resumed, once it is (pure).
+"""When a queue is resumed, finds its tasks that have waited in the log's store (pure).
 
 Their rows have a due time that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the
 rows of one queue lie beside each other in due order. A *look* goes through all such rows of a partition, page by
 page, and leaves out the queues that are paused: their rows are not even read, however many there are.
 
 A partition is looked through when this node gets it, when a queue was paused or resumed, and again at intervals,
-because a write of the partition's former owner may reach the store late. It also finds the tasks that wait for
+because a write of the partition's former owner may reach the store late. A look also finds the tasks that wait for
 other tasks (node/coordinator/dependents.py): their rows come after those of the queues.
 """
 
@@ -83,7 +83,7 @@ class ResumedTasks:
         if len(rows) == load.limit:
             look.after = rows[-1]
         elif load.until_ms < _END_MS - 1:
-            # Behind both due times of the paused queue.
+            # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
             look.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._looks[load.partition]

@@ -68,7 +68,7 @@ class SecondCopies:
         return (piece for look in self._looks.values() for piece in look.pieces)
 
     def look_up(self, pieces: list[TaskSlice]) -> m.LookUp:
-        """Takes the pieces of one read."""
+        """Returns the look-up that asks the store for earlier copies of the pieces of one read."""
         number, epoch = pieces[0].partition, pieces[0].epoch
         for each in [
             each for each, read in self._read.items() if not self._partitions.is_current(each, read.epoch)

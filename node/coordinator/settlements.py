@@ -171,8 +171,8 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 
 
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
-    """Whether the tasks were refused before their handler was called. What a handler raises has a cause. Programs
-    of others tell no causes, so of them it is not known."""
+    """Whether the tasks were refused before their handler was called. An error that a handler raises has a
+    ``cause``. Programs in other languages report no causes, so for them this returns False."""
     return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
 
 

@@ -6,7 +6,7 @@ Tasks that were submitted one by one are joined into slices (joined_tasks.py).
 
 The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
 that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
-because ``slice`` is a word of Python.
+because ``slice`` is a built-in of Python.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def end(self) -> int:
-        """The offset behind the highest one."""
+        """The highest offset plus one."""
         return self.offset + self.count
 
     @property
@@ -253,12 +253,12 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
 
 def is_delayed(batch: TaskBatch) -> bool:
-    """Whether the tasks have a due time, and were not enqueued yet because it has come."""
+    """Whether the tasks have a due time, and are not the copy that was enqueued when that time came."""
     return bool(batch.due_ms) and batch.then != ENQUEUED
 
 
 class Left(list[T]):
-    """What one part of the coordinator has left for another."""
+    """A list that one part of the coordinator fills, and another part empties with ``take``."""
 
     def take(self) -> Sequence[T]:
         if not self:

@@ -28,7 +28,7 @@ class Stops:
         return any(piece.holds(task_id) for task_id in self._stopped)
 
     def look(self) -> None:
-        """Forgets the tasks that nobody has claimed any more. Call it at each event."""
+        """Forgets the tasks whose claim has ended. Call it at each event."""
         self._stopped = {
             task_id
             for task_id in self._stopped

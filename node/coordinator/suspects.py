@@ -7,19 +7,20 @@ have run. Evidence decides. It is gathered in this order:
    "finished", which closes the suspect in the ledger, or "started". We wait ``testimony_wait_ms`` for that, or less
    if the node has testified. The task is surely not running any more: its node stopped its workers before its
    session could lapse, or the node's next incarnation holds the locks of the workers' journals.
-   Only a program that has pulled the task runs on without its node. So such a task waits until the time is over
-   that the program was given.
+   Only a program that has pulled the task runs on without its node. So such a task waits until the program's time
+   to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
    A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    A log entry that cannot be decoded has no handler and never ran, so it is ruled "not executed" at once.
-   A check that cannot tell is asked again, for ``check_wait_ms``: what it asks may be down, or restarting.
+   A check that cannot tell is asked again, for ``check_wait_ms``: the service that it asks may be down, or
+   restarting.
 3. *A person*: if the policy is ``hold``, or if no check could tell in that time. The task is parked (durably) and
    ruled "held"; then the position of its partition may pass it.
 
 Each ruling names the fence of the claim that was lost, so it can never decide about a later claim.
 
-A task may be the cause of its own loss. So after the crash of a shared process, and from the second loss of any
-kind on, the next attempt waits for the handler's retry delay. After such a crash the check runs apart, too.
+A task may be the cause of its own loss. So the next attempt waits for the handler's retry delay if a shared process
+has crashed, or if the task was lost more than once. After such a crash the check also runs in a process of its own.
 """
 
 from __future__ import annotations
@@ -95,11 +96,11 @@ class Suspects:
     returned: Left[TaskSlice] = field(factory=Left, init=False)
     """The pieces that are not suspects any more."""
     to_park: Left[tuple[TaskSlice, str]] = field(factory=Left, init=False)
-    """Those that a person must decide about, and why."""
+    """The pieces that a person must decide about, each with the reason."""
     held: Left[TaskSlice] = field(factory=Left, init=False)
-    """Those that are held for a person. They were parked before, so the position may pass them."""
+    """The pieces that are held for a person. They were parked before, so the position may pass them."""
     unsure: Left[m.CheckUnsure] = field(factory=Left, init=False)
-    """For which tasks a check could not tell for the first time."""
+    """One effect for each piece whose check has just failed to tell for the first time."""
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
         piece.enter(SliceState.IN_DOUBT)
@@ -222,7 +223,8 @@ class Suspects:
         past, info = doubt.past, self.handlers.get(doubt.piece.batch.handler)
         delay_ms = 0
         if verdict is Verdict.NOT_EXECUTED and info is not None and (past.lost or past.runs_apart):
-            # Drawn from the fence and not from the task, so that the tasks of one claim share a command.
+            # The jitter is computed from the fence and not from the task, so that the tasks of one claim share a
+            # command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
         self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms))
 
@@ -260,7 +262,8 @@ class Suspects:
                 doubt.look_ms = now_ms + LOOK_MS
                 self._suspects.append(doubt)
             case _ if part.culprit is Culprit.ANY_TASK and not doubt.is_apart:
-                # The check was lost with a shared process. It may be the cause, or may not have had its chance.
+                # The check was lost with a shared process. It may have caused the crash, or may not have run yet.
+                # Run it again in a process of its own.
                 doubt.is_apart, doubt.look_ms = True, now_ms
                 self._suspects.append(doubt)
             case _:
@@ -283,7 +286,8 @@ class Suspects:
         for doubt in self._suspects:
             if doubt.piece is piece and doubt.step is _Step.PARKING:
                 piece.enter(SliceState.IN_DOUBT)
-                # After the colon is the text of an error. The parked task has it, too.
+                # The text of an error follows the colon. If the ledger must not store such texts, only the parked
+                # task keeps it.
                 told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
                 self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
                 self._suspects = [other for other in self._suspects if other is not doubt]
