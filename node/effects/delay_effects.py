@@ -30,9 +30,9 @@ _DUE = m.FetchDue, m.EnqueueDue
 
 
 class OpenRows:
-    """Due tasks of a store without those whose key is missing, so that the others can run.
+    """Wraps the store, and leaves out due tasks whose encryption key is missing, so that the other tasks can run.
 
-    The coordinator takes a row that is left out for one that somebody has moved. The row stays in the store, and
+    If a row is left out, the coordinator assumes that somebody has moved it. The row stays in the store, and
     the coordinator finds it again after RELOAD_MS.
     """
 
@@ -95,7 +95,8 @@ class DelayEffects:
         return cast(DelayStore, OpenRows(store, self._locked)) if isinstance(effect, _DUE) else store
 
     def _locked(self, error: KeyMissing) -> None:
-        """Notes that a key is missing, until no row has needed it for some time. Any thread may call this."""
+        """Shows a note that a key is missing. The note is removed when no row has needed the key for some time. Any
+        thread may call this."""
         if "delayed keys" not in self._notes:
             _log.error("delayed tasks cannot be read: %s", error)
         self._notes["delayed keys"] = f"delayed tasks cannot be read: {error}"

@@ -238,10 +238,10 @@ class GroupLog(_TwoThreads, NearLog):
 
 
 class RemoteLog(_TwoThreads):
-    """LogPart (node/ports.py) over a log on another machine that answers each question at once, such as a database.
+    """LogPart (node/ports.py) over a log on another machine that is queried directly, such as a database.
 
     Each thread has a connection of its own. Like with GroupLog, a node runs on while the log cannot be reached.
-    A few new tasks are read without a thread, by the connection that tells of them.
+    Small reads of new tasks need no thread: they use the connection that receives the notifications.
     """
 
     group: GroupPart | None = None
@@ -286,7 +286,7 @@ class RemoteLog(_TwoThreads):
 
 class NewsOfDelays:
     """DelayIndexPart for a log in which all nodes see each write at once. Only a new life of the log
-    (oncekeeper/log/postgresql/lives.py) moves delayed tasks behind a node's back."""
+    (oncekeeper/log/postgresql/lives.py) moves delayed tasks without the node's knowledge."""
 
     def __init__(self, news: LogNews, partitions: int) -> None:
         self._news = news

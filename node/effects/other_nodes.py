@@ -1,5 +1,4 @@
-"""Asks the other nodes which handlers their applications have that this node's application lacks, or has with
-other arguments."""
+"""Asks the other nodes about handlers that this node's application lacks, or has with other arguments."""
 
 from __future__ import annotations
 
@@ -36,7 +35,8 @@ class OtherNodes:
 
     async def have(self, handlers: frozenset[str]) -> dict[str, bool | None]:
         """Returns for each handler whether another node has it; None if no node that answered has it,
-        and some did not answer. A handler that this node has counts only with other arguments."""
+        and some did not answer. If this node has the handler too, another node counts only if its handler takes
+        other arguments."""
         others = sorted(self._others)
         answers = await asyncio.gather(*map(self._handlers_of, others))
         known = {node: names for node, names in zip(others, answers, strict=True) if names is not None}

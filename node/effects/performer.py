@@ -86,7 +86,7 @@ class Performer:
     _deaf = False
     _tick_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     _tick_at_ms = 0
-    _look_ms: int | None = field(default=None, init=False)  # may be later than the timer, which is kept then
+    _look_ms: int | None = field(default=None, init=False)  # a timer for an earlier time is kept
     _tick_soon = False
 
     def feed(self, *events: m.Event) -> None:
@@ -164,7 +164,7 @@ class Performer:
             answers = await self._without_claims(commands)
         else:
             answers = (await self._proposer.propose(commands)).answers
-            # The answer may come much later, when this cluster was replaced already.
+            # Check again: the answer may come so late that a recovered cluster has replaced this one.
             if claims and not await self._may_start(_granted(effect, answers)):
                 answers = await self._give_back(commands, answers)
         self._crash.reached("after_claim", claims)
@@ -228,7 +228,7 @@ class Performer:
 
     def _arm_tick(self) -> None:
         if self._deaf:
-            return  # the coordinator stands still, so what is due would stay due, and the timer fire again at once
+            return  # the coordinator gets no events, so its due time would stay, and the timer would fire endlessly
         at_ms = self._look_ms = self._coordinator.next_look_ms()
         if at_ms is None or (self._tick_timer is not None and self._tick_at_ms <= at_ms):
             return

@@ -18,8 +18,8 @@ COMMIT_MS = 200
 class PositionCommitter:
     """Tells the log a few times a second which positions have moved, and which delayed tasks have ended.
 
-    A write for each task would cost too much. A late write does no harm: after a crash, the node reads some tasks
-    again that have ended, and the ledger says so.
+    A write for each task would cost too much. A late write does no harm: after a crash, the node reads some ended
+    tasks again, and the ledger tells it that they have ended.
     """
 
     _coordinator: Coordinator
@@ -33,7 +33,8 @@ class PositionCommitter:
 
     async def commit(self) -> None:
         positions, drops = self._coordinator.commit_positions(), self._coordinator.delayed_drops()
-        # The rows first. After a crash in between, the next owner finds a row only by reading its task again.
+        # Delete the rows before the commit. In the reverse order a crash could leave rows behind, because the next
+        # owner finds such a row only by reading its task again.
         if drops:
             self._crash.reached("before_drop")
             await self._log.run(lambda log: store_of(log).drop(drops))

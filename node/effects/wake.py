@@ -1,7 +1,7 @@
 """Wakes the nodes of this machine when tasks were appended to the embedded log, so that they need not poll it.
 
 The appending process sends a datagram on loopback (oncekeeper/log/wake.py). If one is forged, the node looks once
-for nothing. A flood of them costs little, because a busy node pauses this (wake_pacer.py).
+for nothing. A flood of them costs little, because a busy node stops reading the socket for a while (wake_pacer.py).
 """
 
 from __future__ import annotations

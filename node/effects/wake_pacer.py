@@ -2,8 +2,8 @@
 
 A claim costs all nodes a write to the disk, whether it has one task or hundreds. A node that claims each single
 submit as soon as it is stored would spend its processor on that, and fall behind. So the busier the log has been
-lately, the longer the node gathers wake-ups before it reads again. A node with few tasks never waits, and nor does
-the first task after a pause.
+lately, the longer the node gathers wake-ups before it reads again. A node with few tasks never waits, and the first
+task after a quiet time is read at once.
 
 The *load* is the number of wake-ups, also for the partitions of other nodes, plus the number of rows that this node
 has read. Wake-ups alone would miss a writer that stores many rows at once.
