@@ -20,7 +20,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 
-# Not at run time: the in-memory cluster for users' tests needs only owned_by(), and these load all of Raft.
+# These imports load all of Raft. The in-memory cluster for users' tests needs only owned_by(), so they do not run.
 if TYPE_CHECKING:
     from oncekeeper.node.cluster.config import NodeConfig
     from oncekeeper.node.ports import LogPart
@@ -94,8 +94,8 @@ def owners(partitions: int, nodes: Iterable[str], *, even: bool = True) -> dict[
     """Returns the owner of each partition ``0 .. partitions - 1``; an empty dict if there is no node.
 
     Plain rendezvous hashing (Thaler and Ravishankar, 1998) gives twelve partitions to three nodes as 5, 2 and 5.
-    A bound for each node (Mirrokni, Thorup and Zadimoghaddam, 2018) makes it 4, 4 and 4, and moves little more when
-    a node comes or goes.
+    A bound for each node (Mirrokni, Thorup and Zadimoghaddam, 2018) makes it 4, 4 and 4, and moves only slightly
+    more partitions when a node comes or goes.
 
     If ``even``, no two nodes differ by more than one partition. Otherwise the bound is ceil(partitions / nodes) for
     all, so that one of eight nodes may own none of twelve partitions.

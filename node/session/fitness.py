@@ -1,10 +1,11 @@
 """Notices when this node cannot work, because it has no log or no workers, and gives its partitions to the others.
 
-Such a node keeps its session and its vote, and answers requests. It joins again as one that takes no tasks, as a
-node does that stops. When it can work again, it takes its share back. The ledger decides who may run a task, so a
-wrong judgement here costs time, and nothing else.
+Such a node keeps its session and its vote, and answers requests. It tells the ledger by another Join that it takes
+no tasks, like a node that stops. When it can work again, it takes its share back. The ledger decides who may run a
+task, so a wrong judgement here costs time, and nothing else.
 
-The last node that takes tasks keeps them: nobody could do better, and it can finish those that it has read.
+The last node that takes tasks keeps its partitions: no other node could take them, and it can still finish the
+tasks that it has read.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 _log = logging.getLogger("oncekeeper.node")
 
 LOOKS: Final = 8
-"""How many looks there are in the time of a session."""
+"""How many looks there are in one ``session_timeout_ms``."""
 FAILED_LOOKS, SILENT_LOOKS = 4, 6
 """The node is unfit after so many looks in a row that find an error, or no answer of the log. Looks are counted,
 and not seconds: if this process was suspended, the log has not been silent."""
@@ -117,7 +118,8 @@ class Fitness:
         return next((error for kind, error in self._worker_errors.items() if not self._pools.slots(kind)), "")
 
     async def _step_aside(self) -> None:
-        """Makes the ledger say whether this node takes tasks. Kafka notices by itself who cannot reach it."""
+        """Tells the ledger whether this node takes tasks. A node that cannot reach Kafka need not, because Kafka
+        itself reassigns its partitions."""
         others = self._ledger.served_queues().keys() - {self._config.node_id}
         is_aside = bool(others) and (
             self.lacks == "workers" or (self.lacks == "log" and self._log.group is None)

@@ -1,26 +1,25 @@
 """Makes sure that this node's ledger is the one that belongs to the task log.
 
-A ledger that is empty, or an older copy, would give out ids again and run tasks again. So would the nodes of a
-cluster in whose place another one was recovered. Therefore the nodes write into the log how far their ledger has
-come (oncekeeper/log/generation.py), and no node works with a ledger that is behind that record. A recovery begins a
-new *generation*: it makes the ledger's ids leap (node/recovery/recovery.py), so all former ledgers are behind for
-ever.
+A ledger that is empty, or an older copy, would give out ids again and run tasks again. So would the old nodes of a
+cluster that has been recovered elsewhere. Therefore the nodes write into the log how far their ledger has come
+(oncekeeper/log/generation.py), and no node works with a ledger that is behind that record. A recovery begins a new
+*generation*: it makes the ledger's ids leap (node/recovery/recovery.py), so all former ledgers are behind for ever.
 
-- **Admission.** Until a node has compared, it gives out no ids, opens no session and does not move the ledger's
-  clock. So a ledger that is behind stays behind. A node that cannot reach the log is admitted by the heartbeat of
-  another node, because that one has compared.
+- **Admission.** Until a node has compared its ledger with the record, it gives out no ids, opens no session and
+  does not move the ledger's clock. So a ledger that is behind stays behind. A node that cannot reach the log is
+  admitted by the heartbeat of another node, because that one has compared.
 - **The lease.** If the log is on another machine, a node claims, reads and writes only for LEASE_MS after it last
-  compared. A recovery first marks the record, and then waits for so long. Tasks that run already are not killed:
+  compared. A recovery first marks the record, and then waits for LEASE_MS. Tasks that run already are not killed:
   an outage of the log must put no task in doubt.
 - **The horizon.** Before a node claims a task, the record must name a time after the task's submit, and after the
-  present. So a recovery knows that later tasks have never started. It counts only if the log can tell that it was
-  not put back itself, which PostgreSQL can.
+  present. So a recovery knows that later tasks have never started. The horizon counts only if the log can prove
+  that it was not restored from a backup itself. PostgreSQL can.
 - **The reach.** In PostgreSQL the record also says how far the tasks of each handler have started, so that a
-  backlog is not in doubt (node/session/reach.py). A new life of the log may have lost a part of that. Then the
-  record names a time of the ledger by which all nodes have noticed it, and the reach counts only for ledgers that
-  have come so far.
-- **The ledger's time.** There a node also starts tasks only until LEASE_MS after the ledger's time in the record.
-  So a recovery knows that retries which were due later have not started.
+  backlog is not in doubt (node/session/reach.py). A restart of the database (a new *life* of the log) may lose a
+  part of the reach. Then the record names a ledger time by which all nodes have noticed the restart, and the reach
+  counts only for ledgers that have passed this time.
+- **The ledger's time.** With PostgreSQL, a node also starts tasks only until LEASE_MS after the ledger's time in
+  the record. So a recovery knows that retries which were due later have not started.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class LogLook(NamedTuple):
     record: Generation | None
     life: str
     progress: Progress
-    """A ledger must have come so far."""
+    """The progress that a ledger must have reached to belong to this log."""
     bases: Mapping[int, int] = {}
     """The offset at which each partition began this life. A task that was read below it may have a new place."""
 
@@ -103,7 +102,8 @@ def progress_of(ledger: Ledger) -> Progress:
 
 
 def reach_from_now(ledger: Ledger) -> Reach:
-    """Returns a reach that lacks all starts until now, and those of nodes that still trust an earlier look.
+    """Returns a new reach, marked as incomplete for tasks that have started until now, or that nodes may still
+    start because they trust an earlier look at the log.
 
     The second LEASE_MS is for a deposed leader, whose last entries may move its clock without the others' claims.
     """
@@ -135,8 +135,8 @@ def _has_passed_tasks(log: TaskLog) -> bool:
 
 
 def read_mark(log: TaskLog) -> int:
-    """Returns how many ids the cluster had given out that was recovered last; 0 if none was. Releases that know no
-    generations use this mark in PostgreSQL instead."""
+    """Returns how many ids were given out as of the last recovery; 0 if there was no recovery. Releases that know
+    no generations use this mark in PostgreSQL instead."""
     return next((int(each.text) for each in cast(ResultLog, log).kept_results(ids_of([_MARK]))), 0)
 
 
@@ -342,12 +342,12 @@ class GenerationGuard:
         return is_busy and ours > record.progress and not 0 <= ours.now_ms - record.progress.now_ms < every_ms
 
     async def _write(self) -> None:
-        """Writes the ledger's progress into the log. Raises like every write."""
+        """Writes the ledger's progress into the log. Raises Unsent, UnknownAppend or LogUnusable."""
         seen, new = self.seen, self.record
         if seen is None or not self.is_sure:
             return
-        # Without a majority a node claims nothing. It must neither say that it runs, nor move the horizon: tasks
-        # that are submitted during the outage would be in doubt.
+        # Without a majority a node claims nothing. So it must not answer that it runs. It must not move the horizon
+        # either, or a recovery would put tasks in doubt that were submitted during the outage.
         if (self._life or new.asked > new.answered[0]) and not await self._barrier():
             return
         if self._life:

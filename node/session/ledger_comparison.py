@@ -1,4 +1,4 @@
-"""Compares this node's ledger with those of the other nodes, and stops the node if it is the odd one out.
+"""Compares this node's ledger with those of the other nodes, and stops the node if its ledger differs.
 
 Replicas that applied the same entries must hold the same state. If they do not (a fault of the program or of the
 machine's memory), each believes its own ledger, and two nodes may start one task.

@@ -1,9 +1,10 @@
 """Moves the fronts in the log (oncekeeper/log/reach.py) over the tasks that this node is about to start.
 
-The node writes after the ledger has granted the tasks, so tasks that a limit holds back stay beyond the front. A
-line with few claims pays one write for each, and its front is exact. A busy line sets its front ahead by as much as
-it has come in the last second, and writes the next one before that is used up. So it does not wait for the log. One
-such write moves the front in all partitions in which the line is busy.
+A *line* is the tasks of one handler in one queue. Its *front* marks how far its tasks may have started. The node
+writes the front after the ledger has granted the tasks, so tasks that a limit holds back stay beyond the front. A
+line with few claims costs one write for each claim, and its front is exact. A busy line sets its front ahead by as
+many offsets as it has advanced in the last second, and writes the next front before it reaches this one. So it does
+not wait for the log. One such write moves the front in all partitions in which the line is busy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ PACE_MS: Final = 1_000
 BUSY_CLAIMS: Final = 10
 """A line is busy if this node got this many claims of it in PACE_MS."""
 OFFSETS_A_TASK_MAX: Final = 64
-"""Tasks of other lines lie between those of a line. But a jump over very many says nothing of its pace."""
+"""A line's pace counts at most this many offsets for each of its tasks. Tasks of other lines lie in between, but a
+jump over very many of them says nothing about the pace."""
 
 
 @dataclass(slots=True)
@@ -33,7 +35,7 @@ class _Span:
 
     newest_ms: int = 0
     moved_ms: int = 0
-    """A time after the submit of those that the log may have moved since this node read them."""
+    """For tasks that the log may have moved since this node read them: a time after their latest submit."""
     count: int = 0
     first: dict[int, int] = field(default_factory=dict)
     ends: dict[int, int] = field(default_factory=dict)

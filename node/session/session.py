@@ -105,7 +105,7 @@ class SessionKeeper:
     async def hand_on(self) -> None:
         """Gives our partitions to the other nodes, while our last tasks end here. Call it before ``leave``.
 
-        If the ledger cannot be reached now, they get them when the session is closed."""
+        If the ledger cannot be reached now, the other nodes get the partitions when the session is closed."""
         self._hands_on = True
         await self._join_again()
 
@@ -119,7 +119,7 @@ class SessionKeeper:
             await self._join_again()
 
     async def _join_again(self) -> None:
-        """A Join of the same incarnation goes on with the session."""
+        """Proposes a Join under the same incarnation. That updates the open session, and does not end it."""
         if self.session and not self.fenced and self._proposer.reaches_majority:
             with suppress(Unavailable, OutcomeUnknown):
                 await self._proposer.propose((self._join_command(),), timeout_ms=HAND_ON_MS)

@@ -22,7 +22,8 @@ from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.raft.ledger.commands import Fact, Testify, Testimony
 from oncekeeper.raft.ledger.versions import OLDER_FACTS
 
-# Not at run time: the in-memory cluster for users' tests needs only testimonies(), and these load all of Raft.
+# These imports load all of Raft. The in-memory cluster for users' tests needs only testimonies(), so they do not
+# run.
 if TYPE_CHECKING:
     from oncekeeper.node.effects.proposer import Proposer
     from oncekeeper.node.ports import EvidencePart
