@@ -1,14 +1,15 @@
 """What a node does before it takes part in a cluster that is recovered from a copy of its ledger.
 
 The copy is a backup, or the ledger of a surviving node, which may have lagged behind the others.
-It does not know what happened after it was made: in the *lost time*. Ids were given out, and
-effects of tasks with these ids stand in users' databases, each with a mark that names its id. The task log may be a
-copy, too. Or it is in a database or on a broker, was not lost, and knows more than the ledger. So, before any node
-takes work or gives out an id:
+The copy does not know what happened after it was made. We call that period the *lost time*. Ids were given out in
+it, and effects of tasks with these ids stand in users' databases, each with a mark that names its id. The task log
+may be a copy, too. Or it is in a database or on a broker, was not lost, and knows more than the ledger. So, before
+any node takes work or gives out an id:
 
 0. The log's record says that a recovery runs, and all other nodes stop claiming (node/session/generation.py). It
    may also know until when the lost cluster ran. At the end it names the recovered ledger.
-1. Ids begin anew, far above all that the lost time can have given out. No new task meets a mark of the lost time.
+1. Ids begin anew, far above all that the lost time can have given out. So no new task has the id of a mark from the
+   lost time.
 2. All sessions of the copy are closed, because the nodes that had them have lost their work.
 3. Every task that waits in the log and may have started is put in doubt, as if a node had been lost with it: it is
    claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
@@ -102,8 +103,8 @@ ENDED: Final = frozenset((Outcome.EXECUTED, Outcome.CANCELLED))
 
 @dataclass(frozen=True, slots=True)
 class _LostTime:
-    """Tasks may have started in it if they were submitted before ``until_ms``, were due before ``due_ms``, and are
-    within the reach, if that is known."""
+    """The time that the copy does not know. Tasks may have started in it if they were submitted before
+    ``until_ms``, were due before ``due_ms``, and are within the reach, if that is known."""
 
     until_ms: int
     due_ms: int
@@ -143,7 +144,7 @@ class Recovery:
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that still wait somewhere in the log."""
     _submitted_ms: RunMap[int] = field(default_factory=RunMap)
-    """When those of them were submitted that may have started."""
+    """The submit times of the waiting tasks that may have started."""
 
     async def run(self, now_ms: int) -> None:
         """Returns when the cluster has recovered, by this node's work or another's."""
@@ -182,7 +183,7 @@ class Recovery:
         is_recent = not former.is_recovering and progress_of(self.ledger) >= former.progress
         await self._close_sessions()
         await self._start_ids(max(noted_ms, now_ms), max(seen.progress, begun.progress).allocated)
-        # The horizon is far ahead if a program's clock was. That makes no task due.
+        # A program with a fast clock may have pushed the horizon far ahead. That has not made any task due.
         due_ms = min(at_ms, max(noted_ms, now_ms) + LEASE_MS)
         lost = _LostTime(at_ms, due_ms, None)
         if has_reach and not self.note.is_exact:
@@ -276,9 +277,9 @@ class Recovery:
             offset = items[-1].end
 
     async def _doubt_delayed(self, partitions: Sequence[int], lost: _LostTime) -> None:
-        """Those that were due in the lost time, and those of paused queues: their queue may have been
-        resumed in the lost time. The others were not due, so they have not run."""
-        # A row that was due counts more than the ledger's time: somebody may have rescheduled the retry.
+        """Puts stored tasks in doubt if they were due in the lost time, or if their queue was paused: it may have
+        been resumed in the lost time. The other stored tasks were not due, so they have not run."""
+        # If a row was due, ignore the ledger's due time for the retry: somebody may have rescheduled the retry.
         by_rows = _LostTime(lost.until_ms, lost.due_ms, lost.reach)
         await self._doubt_stored(partitions, None, lost.due_ms, by_rows)
         untimed = Delayed(WHEN_RESUMED_MS, 0, 0)
@@ -320,7 +321,8 @@ class Recovery:
     def _is_late_retry(self, task: TaskId, lost: _LostTime) -> bool:
         """Whether the task waits for a retry that was not due before the lost cluster stopped."""
         known = self.ledger.describe(task)
-        # The last entries of a deposed leader may never have counted. The others may have decided otherwise.
+        # The last entries of a deposed leader may never have been committed, and the other nodes may have decided
+        # otherwise.
         has_counted = known.since_ms + LEASE_MS <= self.ledger.now_ms
         return known.why == "retry" and has_counted and known.due_ms >= lost.retries_ms
 
@@ -358,7 +360,8 @@ class Recovery:
 
     async def _passed(self, partition: int, end: int, lost: _LostTime) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
-        ledger. They have ended, or were stored elsewhere. Each part comes with those that may have started."""
+        ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
+        that may have started."""
         found: list[tuple[Ids, Ids]] = []
         offset = 0
 
@@ -399,10 +402,11 @@ class Recovery:
         return count
 
     async def _end_finished(self) -> int:
-        """Closes the suspects that have finished by the history. Returns how many. A key may be used again after
+        """Closes the suspects that the history shows as finished. Returns how many. A key may be used again after
         some weeks, so an attempt from before the submit says nothing.
 
-        Not with the embedded log: its copy lacks the tasks that these attempts have submitted."""
+        Does nothing with the embedded log, because the log's copy lacks the tasks that these attempts have
+        submitted."""
         if self.finished is None or not self.is_log_shared:
             return 0
         before = self.ledger.counts().suspect
