@@ -106,7 +106,7 @@ class DelayCleaner:
     async def _step(self, rows: Sequence[Delayed]) -> None:
         await asyncio.sleep(self._step_ms / 1000)
         found = await self._ask(lambda store: fetch_heads(store, rows))
-        # A replica that is behind may take a task for dead that was retried since, and whose row this is.
+        # A replica that is behind may show a task as dead although it was retried since, and needs this row.
         is_sure = bool(closed_places(self._ledger, found)) and await self._barrier()
         if is_sure and (places := closed_places(self._ledger, found)):
             self.dropped += await self._ask(lambda store: store.drop(places))

@@ -116,7 +116,7 @@ class LeaderJobs:
         self.schedules.wake()
 
     def requeue(self, ids: Ids) -> None:
-        """If this node leads, appends those of these tasks to the log again that are parked, and free to run."""
+        """If this node leads, appends these tasks to the log again, as far as they are parked and may run."""
         if self.leads():
             self._spawn(self._requeuer.those(ids))
 

@@ -2,7 +2,8 @@
 leader does this.
 
 No task waits for this work. So after a failure it is not repeated at once, as other work on the log is, but at the
-next turn. A right that is missing for good then costs one request in a turn, and is one note.
+next turn. A permission that is always missing then causes only one failed request in each turn, and one note for
+people.
 """
 
 from __future__ import annotations

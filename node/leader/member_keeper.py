@@ -1,5 +1,5 @@
-"""Gives nodes their vote, takes it, and removes nodes, as the list of members wishes. Only the Raft leader does
-this.
+"""Makes nodes voters or observers, and removes nodes, as requested in the list of members. Only the Raft leader
+does this.
 
 ``next_step`` in raft/members.py decides. This module does it, and looks again a moment later.
 """
@@ -36,7 +36,7 @@ class MemberKeeper:
         """Call it when this node stops. If it leads, another one takes over. Otherwise nobody would get a claim
         until the others have noticed that the leader is gone, and elected another one."""
         if self._ledger.version < HANDS_OVER_SINCE:
-            return  # the other node's program may not know what we ask it
+            return  # the other node's release may not know ``TakeOver``
         voters = self._replica.members[1].voters
         heirs = [name for name in voters if self._replica.has_caught_up(name)]
         if heirs:  # only a leader has any
@@ -52,7 +52,7 @@ class MemberKeeper:
             # If that node does not take over, this one must append for a while before it tries again.
             await asyncio.sleep(HAND_OVER_S)
         elif step is not None:
-            # If it is refused or lost, the next look finds the same wish.
+            # If it is refused or lost, the next look proposes it again.
             await self._replica.propose(
                 encode_change(MembersChange(index, step)), timeout_ms=ASK_MS, kind=MEMBERS
             )

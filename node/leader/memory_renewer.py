@@ -1,4 +1,4 @@
-"""Keeps what waiting tasks will need from being forgotten. Only the Raft leader does this.
+"""Renews the records that waiting tasks will need, before they expire. Only the Raft leader does this.
 
 The ledger and the log forget after 35 days, but a task may wait for a year: for its time, for other tasks, for its
 queue, or for a person. When it goes on, it needs
@@ -158,7 +158,8 @@ class MemoryRenewer:
         for ids in _parts(all_before):
             if self._ledger.version >= NEW_COMMANDS[Renew] and self._ledger.is_fading(ids):
                 await self._propose((Renew(ids),))
-            # Only those of executed tasks, because another attempt may replace any other result meanwhile.
+            # Renew only the results of executed tasks, because another attempt may replace any other result
+            # meanwhile.
             spans = [(span.count, span.outcome is Outcome.EXECUTED) for span in self._ledger.classify(ids)]
             for part, _, is_executed in cut(ids, spans):
                 if is_executed:

@@ -144,7 +144,8 @@ def declared(handlers: Mapping[str, HandlerInfo]) -> dict[str, Timetable]:
 def declarations(
     ledger: Ledger, handlers: Mapping[str, HandlerInfo], by: str, now_ms: int
 ) -> list[PutSchedule | DeleteSchedule]:
-    """Returns the commands that give the ledger this code's schedules. Schedules that people have made stay."""
+    """Returns the commands that put the application's schedules into the ledger. Schedules that people have made
+    stay."""
     wanted = declared(handlers)
     changes: list[PutSchedule | DeleteSchedule] = []
     for name, timetable in wanted.items():

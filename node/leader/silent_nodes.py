@@ -3,8 +3,8 @@
 Only the Raft leader does this, but each node notes when it applied the last heartbeat of each session. So a new
 leader need not begin to count when it is elected, and a leader's death costs no more time than any other.
 
-Why no session ends too early: The silent node sent its heartbeat before we applied it. It stops its work
-``fence_margin_ms`` before its timeout has passed since the sending, if no later heartbeat was confirmed
+Why no session ends too early: The silent node sent its heartbeat before we applied it. Unless a later heartbeat is
+confirmed, that node stops its work at the time of sending, plus its timeout, minus ``fence_margin_ms``
 (node/session/session.py). So when the timeout has passed here, it has stopped, by its own clock, too. The margin
 covers the difference between the clocks.
 
@@ -48,7 +48,7 @@ class SilentNodes:
     _is_leader: Callable[[], bool]
 
     _heard: dict[Lapse, float] = field(factory=dict, init=False)
-    """When each session's last heartbeat was applied here, by the command that would end the session."""
+    """When each session's last heartbeat was applied here. The key is the command that would end the session."""
 
     def heard(self) -> None:
         """Call it when a heartbeat was applied."""

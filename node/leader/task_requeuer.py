@@ -6,8 +6,8 @@ drops them from the store of parked tasks. It drops exactly the version that it 
 again in between was parked anew, and stays.
 
 A crash between the two steps appends a task twice. That is harmless, because only one claim wins. A crash before
-the first step leaves the task parked, and the next look finds it. The ruling itself needs no order with this,
-because only the ledger decides what may run.
+the first step leaves the task parked, and the next look finds it. The order of the ruling and the append does not
+matter, because only the ledger decides what may run.
 
 The leader believes positive evidence only: the ledger must say that the task waits because somebody freed it. An id
 that the ledger does not know proves nothing, because the ledger forgets dead and cancelled tasks after 35 days.
@@ -98,7 +98,7 @@ class TaskRequeuer:
 
 
 def _found(ids: Ids, log: TaskLog) -> tuple[list[ParkedTask], Ids]:
-    """Returns a page of those tasks that are parked, and the ids that were not looked for yet."""
+    """Returns a page of the parked tasks among ``ids``, and the ids that were not looked for yet."""
     tasks: list[ParkedTask] = []
     at, count = 0, len(ids)
     while at < count and sum(len(task.message) for task in tasks) < PAGE_BYTES:

@@ -1,7 +1,7 @@
 """Raises the ledger to the next version of its rules once every node can follow. Only the Raft leader does this.
 
-A new ledger is the exception: the first node that joins it raises it before, so that no request of a new cluster
-has to wait for the newest rules.
+A new ledger is the exception: the first node raises its version before it joins, so that no request of a new
+cluster has to wait for the newest rules.
 
 A node says with each heartbeat of its session which version its program speaks (raft/ledger/versions.py). The
 leader waits until all nodes of the cluster have a session and speak the next version. The ledger itself checks
