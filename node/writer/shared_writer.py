@@ -1,7 +1,7 @@
 """The process that takes submits from the programs of this machine (oncekeeper/storing/writer_protocol.py).
 
-While it commits, the next submits arrive, and they share the next commit. It keeps nothing that it has not answered
-for, so it may be killed at any moment: programs without an answer store their tasks by themselves.
+While it commits, the next submits arrive, and they share the next commit. It answers a submit only after the
+commit, so it may be killed at any moment: programs without an answer store their tasks by themselves.
 
 It is no part of a node's process, so that submits never wait for Raft, and Raft never waits for submits.
 """
@@ -27,7 +27,7 @@ from oncekeeper.storing.log_handle import LogHandle
 IDLE_S: Final = 30.0
 """After this long without a request the process ends, and gives its memory back."""
 COMPANY_S: Final = 0.05
-"""Programs have company if another one has sent a request within this time."""
+"""The writer tells a program that it is not alone if another program has sent a request within this time."""
 WAKE_S: Final = 0.002
 """Nodes are woken at most this often."""
 GATHER_S_MAX: Final = 0.001
@@ -91,7 +91,7 @@ class SharedWriter:
             if (program := self._programs.get(number)) is None:
                 self._accept()
                 continue
-            if events & select.EPOLLHUP:  # it waits no longer, and has stored its tasks by itself or given up
+            if events & select.EPOLLHUP:  # the program has stored its tasks by itself, or given up
                 self._drop(program)
                 continue
             try:
@@ -128,7 +128,7 @@ class SharedWriter:
         program.close()
 
     def _drop(self, program: socket.socket) -> None:
-        # It may have been dropped already, while its request waited for others.
+        # The program may have been dropped already, while its request waited for the rest of the round.
         if self._programs.pop(program.fileno(), None) is not None:
             self._poll.unregister(program)
             program.close()

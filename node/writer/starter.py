@@ -20,7 +20,7 @@ from oncekeeper.storing import writer_protocol as protocol
 
 LISTEN_AGAIN_S: Final = 2.0
 RESTART_S: Final = 10.0
-"""After the process has failed. A start costs processor time, and the next one is likely to fail, too."""
+"""The pause after the process has failed. A start costs processor time, and the next one is likely to fail, too."""
 STOP_S: Final = 1.0
 _WAITING_MAX: Final = 1024
 
@@ -47,7 +47,8 @@ class WriterStarter:
 
     async def _serve(self, listener: socket.socket) -> None:
         command = (sys.executable, "-P", "-m", "oncekeeper.node.writer", self._directory, str(os.getpid()))
-        # A session of its own, because Linux shares the processors among sessions. It ends with us all the same.
+        # The writer gets its own Unix session, because Linux divides processor time among sessions. It still ends
+        # when the node does.
         process = await asyncio.create_subprocess_exec(
             *command, stdin=listener.fileno(), start_new_session=True
         )
