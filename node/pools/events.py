@@ -53,7 +53,8 @@ class WorkerStarted(msgspec.Struct, frozen=True):
 
 
 KILLED_FOR = ("ttr", "memory", "fenced", "crashed")
-"""A task outran its time-to-run, the process took too much memory, the node lost its lease, or nobody killed it."""
+"""Why a worker ended: a task exceeded its time-to-run, the process took too much memory, the node lost its lease,
+or nobody killed it."""
 
 
 class WorkerEnded(msgspec.Struct, frozen=True):
@@ -173,8 +174,8 @@ class WorkerStats(msgspec.Struct, frozen=True):
 
 class AtWork(msgspec.Struct, frozen=True):
     handlers: frozenset[str] = frozenset()
-    """Those with tasks that a worker or a program has got, and whose time to run is not over. Also those whose
-    tasks wait for a worker that has such tasks."""
+    """The handlers with tasks that a worker or a program has got, and that are within their time-to-run. Also the
+    handlers whose tasks wait for a worker that is busy with such tasks."""
     overdue: dict[str, list[TaskId]] = {}
     """For each handler: the tasks that have outrun their time, and have not ended."""
 

@@ -44,7 +44,8 @@ from oncekeeper.worker.work_journal import State
 MANIFEST = "manifest.json"
 ALSO = "also"
 NAMED_HERE = 0
-"""Stands in ``also`` if that file has all numbers. Without it, the directory's number counts, too."""
+"""This value in the file ``also`` says that the file lists all numbers. Without it, the directory's number counts,
+too."""
 LOCK_POLL_S = 0.01
 
 _FACTS = {
@@ -178,8 +179,8 @@ def read_testimony(work_dir: Path, incarnation: int, wait_s: float = 10.0) -> Ev
 def weigh(
     manifest: Manifest, boot_id: str, read: Callable[[str], bytes], birth: Callable[[str], int] = lambda _: 0
 ) -> Evidence:
-    """Returns what the journals prove that the manifest names. ``read`` may raise OSError or Unsound,
-    ``birth`` may raise OSError."""
+    """Reads the journals that the manifest names, and returns what they prove. ``read`` may raise OSError or
+    Unsound, ``birth`` may raise OSError."""
     if manifest.boot_id != boot_id:
         if boot_id.startswith(UNKNOWN_BOOT):
             return Evidence(False, (), "this system does not tell whether it was restarted since")

@@ -12,7 +12,7 @@ from enum import Enum
 LOOK_S = 0.05
 RETIRE_SHARE = 0.9  # of the bound: a larger process gets no new tasks
 GRACE_S = 1.0  # how long the running tasks of a process above its bound may take to end
-RUNAWAY_BYTES = 512 << 20  # above twice its bound: the process gets no such time
+RUNAWAY_BYTES = 512 << 20  # a process that exceeds twice its bound by this much is killed at once
 
 
 class Size(Enum):
@@ -23,7 +23,7 @@ class Size(Enum):
 
 
 class MemoryBound:
-    """That of one process. ``loaded_bytes``: its size when it had loaded the application."""
+    """The memory bound of one process. ``loaded_bytes``: its size when it had loaded the application."""
 
     def __init__(self, memory_bytes_max: int, loaded_bytes: int) -> None:
         # Leave room for tasks in any case: the next process would be as large as this one.

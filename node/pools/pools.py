@@ -156,15 +156,16 @@ class WorkerPools:
     def kill_all(self) -> None:
         """Kills all workers at once, because the lease has ended.
         Their running tasks are reported when the processes are gone."""
-        # In this order: without a lease the reapers do not kill, and this process may be paused at any time.
+        # Kill first, and then clear the lease. With a cleared lease the reapers do not kill, so the workers would
+        # run on if this process were paused between the two steps.
         self._supervisor.kill(LEASE_OVER, "fenced")
         self.set_lease(0)
         self.return_waiting(LEASE_OVER)
         self.pulled.lose_all(LEASE_OVER)
 
     def set_lease(self, until_ns: int) -> None:
-        """Lets tasks start and run until ``until_ns`` (CLOCK_BOOTTIME). Then their parents kill the workers, unless
-        this is called again before. 0: no task may start, and nobody is killed for it."""
+        """Lets tasks start and run until ``until_ns`` (CLOCK_BOOTTIME). At that time the reapers kill their
+        workers, unless this is called again before. With 0, no task may start, but the reapers kill no worker."""
         self._lease_ns = until_ns
         self._supervisor.set_lease(until_ns)
         self._wake()
@@ -378,8 +379,8 @@ class WorkerPools:
     # --- what workers report -----------------------------------------------------------------------------------
 
     def _take_hello(self, handlers: dict[str, HandlerInfo], is_changed: bool) -> None:
-        # Those of the first process hold until the application is changed on purpose. A later process may have
-        # loaded newer files.
+        # The handlers of the first process stay valid until the application is changed on purpose. A later process
+        # may have loaded newer files.
         if is_changed or not self.handlers:
             self.handlers = handlers
         if is_changed:
@@ -402,7 +403,7 @@ class WorkerPools:
                     self._supervisor.watchdog.look_soon()
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
-        """Returns how far a running task is, if it has told."""
+        """Returns the progress that a running task has reported, if any."""
         text = id_text(task_id)
         told = (handed.progress.get(text) for slot in self._supervisor.all for handed in slot.handed.values())
         return next((progress for progress in told if progress is not None), None)
@@ -437,12 +438,13 @@ class WorkerPools:
                 told.append(report)
         self._tell(told)
         if wrong and slot.process is not None:
-            # Its valid reports are kept. Its marks in the journal tell the rest. If it retires, tasks that it had
-            # not started were given to others, and it may name them, too.
+            # Its valid reports are kept. Its marks in the journal tell the rest. A retiring worker may report tasks
+            # that it had not started and that other workers have got since. That is no fault.
             slot.process.kill(slot.ailing if slot.retiring else f"it reported nonsense: {wrong}")
 
     def _refusal(self, slot: Slot, handed: Handed, report: Report) -> str:
-        """Returns what is wrong with a program that starts no tasks. They would be handed to it again and again."""
+        """Returns an error text if the worker keeps returning its tasks without starting them; else "". Such a
+        worker must be replaced, or it would get the same tasks again and again."""
         has_run = any(part.ended is not Ended.NOT_STARTED for part in report.parts)
         if has_run or handed.work.start_by_ms or not slot.ready or not self._has_lease():
             slot.refused = 0

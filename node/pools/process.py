@@ -85,8 +85,8 @@ class Lines:
 class OutputPipe:
     """Reads the pipe with a worker's output, until it ends or is closed.
 
-    Not by ``connect_read_pipe``: uvloop closes such a pipe twice, and the second time its number may be that of a
-    file which another thread has just opened.
+    It does not use ``connect_read_pipe``, because uvloop closes such a pipe twice, and the second time its number
+    may be that of a file which another thread has just opened.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, fd: int, lines: Lines) -> None:
@@ -253,7 +253,8 @@ class WorkerProcess(asyncio.Protocol):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._group, signal.SIGKILL)
         assert self._process is not None
-        # The reaper ends as its worker did. So after a SIGKILL nobody knows whether it has done its job.
+        # The reaper ends with its worker's exit status. So SIGKILL may also mean that the reaper itself was killed,
+        # before it could kill the programs that the worker had started.
         self._has_strays = self._process.wait() == -signal.SIGKILL
         if self._has_strays:
             threading.Thread(target=self._kill_strays, name="strays", daemon=True).start()

@@ -1,10 +1,10 @@
-"""Tasks that programs elsewhere fetch over HTTP, run, and answer for. docs/guides/other-languages.md tells it from
-their side.
+"""Tasks that programs elsewhere fetch over HTTP, run, and answer for. docs/guides/other-languages.md describes this
+for their authors.
 
 A task that waits here has never started. When a program asks for tasks, the node first marks them as started in
 the work journal, and then sends them. From then on each has its time to run. If no answer comes within it, the task
 is in doubt, because this node cannot stop that program. If the node gives the task up before that time is over, it
-tells how much is left, so that no other program gets the task meanwhile.
+tells the ledger how much time is left, so that no other program gets the task meanwhile.
 
 The answer with the tasks may be lost on its way. So each request has a name, which the program chooses: if it asks
 again under the same name, it gets the same tasks.
@@ -72,8 +72,8 @@ class PulledTask(msgspec.Struct, eq=False):
 class PulledEnd(msgspec.Struct, frozen=True):
     """How a task ended, as the program says.
 
-    The words mean the same if the program was asked whether a lost task took effect. So if the program that had the
-    lost task answers late, that answers the question, too."""
+    The same values of ``ended`` answer a check, which asks whether a lost task took effect. So a late answer from
+    the program that had the lost task also answers the check."""
 
     fence: int
     task: TaskId
@@ -104,7 +104,8 @@ class PulledTasks:
     _handed: dict[int, Handed] = field(factory=dict, init=False)
     """By Work number, while a program has some of its tasks, or some still wait."""
     _out: dict[tuple[int, TaskId], PulledTask] = field(factory=dict, init=False)
-    # How many tasks of each handler requests that wait want, are claimed at most, and were needed of late.
+    # Tasks by handler: how many the waiting requests want, how many may be claimed, and the recent peak of the
+    # need.
     _wanted: Counter[str] = field(factory=Counter, init=False)
     _room: Counter[str] = field(factory=Counter, init=False)
     _peak: Counter[str] = field(factory=Counter, init=False)
@@ -160,7 +161,7 @@ class PulledTasks:
                     return found
                 if left_s <= 0:
                     return []
-                # Look at times without news, too: the program may be gone.
+                # Also wake up each second without news: the program may be gone.
                 await _wait(self._news, min(left_s, 1.0))
         finally:
             self._wanted.subtract(wanted)
@@ -226,7 +227,7 @@ class PulledTasks:
     # --- how tasks end -----------------------------------------------------------------------------------------
 
     def _take_back(self, task: PulledTask, part: Part) -> tuple[PulledTask, Part]:
-        """Marks how a task ended that a program had. ``_report`` must follow."""
+        """Marks the end of a task that a program had fetched. ``_report`` must follow."""
         del self._out[task.key]
         if task.work.mode is Mode.RUN and part.ended in _STATES:
             self._handed[task.work.number].record.states[task.at] = _STATES[part.ended]
@@ -246,8 +247,8 @@ class PulledTasks:
             self._tell(handed, Report(number, tuple(_united(parts)), began_ms, now_ms, busy_us, 0))
 
     def _give_back(self, first: PulledTask, why: str) -> None:
-        """Reports a task that was taken out of those that wait, and all others of its Work that wait, as not
-        started."""
+        """Reports ``first`` as not started, together with all other waiting tasks of its Work. The caller has
+        removed ``first`` from the waiting tasks already."""
         work, waiting = first.work, self._waiting[first.work.handler]
         others = [task for task in waiting if task.work is work]
         for task in others:
@@ -288,7 +289,7 @@ class PulledTasks:
             self._give_back(task, why)
 
     def lose_all(self, why: str) -> None:
-        """Nobody may count on this node's claims any more."""
+        """Puts all tasks that programs have in doubt, because this node's claims are no longer valid."""
         for task in list(self._out.values()):
             self._lose(task, why, Culprit.NODE)
 

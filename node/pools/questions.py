@@ -20,7 +20,7 @@ VALIDATED_BYTES_MAX = 4 * 1024 * 1024  # bodies in one question; a client may su
 
 
 class Question:
-    """A worker may report it in several parts."""
+    """An open question. A worker may report its answer in several parts."""
 
     def __init__(self, tasks: int) -> None:
         self.left = tasks
@@ -61,7 +61,7 @@ class Questions:
             try:
                 async with asyncio.timeout(VALIDATE_S):
                     part = await self.ask(work)
-            except TimeoutError:  # a task holds up the whole process; meanwhile there may be another one
+            except TimeoutError:  # a task holds up the whole process; another worker may have started since
                 error = f"no answer within {VALIDATE_S} s"
                 continue
             if part.ended is Ended.DONE:

@@ -1,5 +1,4 @@
-"""A worker slot: a journal, and the process that writes it now. When the process ends,
-another one takes the journal.
+"""A worker slot: a journal, and the process that writes it now. The next process takes the journal over.
 
 A process *retires* when a task in it has exceeded its time-to-run, or when it uses too much memory. Then no more
 tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all its tasks
@@ -109,7 +108,7 @@ class Look(msgspec.Struct):
     is_stalled: bool = False
     """A coroutine blocks the event loop, so no other one can go on, and nothing is reported."""
     is_blocked: bool = False
-    """Other tasks have waited for one for too long, in a process that runs one at a time."""
+    """The process runs one task at a time, and other tasks have waited behind that task for too long."""
 
 
 class Slot:
@@ -205,8 +204,9 @@ class Slot:
         if one of them may still start.
 
         Call it only if the lease was taken away at an earlier look. If a task is running now, the process reads the
-        lease before it starts the next one. But between two tasks it may have read it already, and be paused. Then
-        the last mark says how the former task ended; or, if that one is in doubt, the cell is empty."""
+        lease before it starts the next one. But a process that was paused between two tasks may have read the lease
+        already. There are two signs of that state: the last mark says how a task ended, or (if that task is in
+        doubt) the cell is empty."""
         started_ns, place = self.journal.cells[:2]
         running = next((each for each in self.handed.values() if each.record.entry == place >> 32), None)
         if not started_ns or running is None:
@@ -230,7 +230,8 @@ class Slot:
             None if told else _ended(handed, position, states[position])
             for position, told in enumerate(handed.told)
         ]
-        # Tasks before the last one that began have returned. They are in doubt if their results were still held.
+        # Tasks before the last one that began have returned. They are in doubt if their results were not stored
+        # yet.
         last = len(states.rstrip(bytes((State.NOT_STARTED,)))) - 1 if self.is_single else -1
         at = 0
         for position in range(1, len(ends) + 1):

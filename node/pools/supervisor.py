@@ -111,15 +111,14 @@ class WorkerSupervisor:
     def _make_journals(self) -> None:
         """Makes all journals, and then the manifest that names them. Only then may work be handed over."""
         if self._directory.exists():
-            # Incarnations are unique in the ledger, so an earlier start
-            # with this number did not get as far as to work.
+            # Incarnations are unique in the ledger, so an earlier start with this number never ran a task.
             shutil.rmtree(self._directory)
         forget_unused(self._work_dir)
         self._directory.mkdir(parents=True)
         self.doubts.journal = self._journal(DOUBTS, self._settings.journal_bytes)
         for kind, name in self._slot_names():
-            # Isolated workers get few tasks at a time, so a small journal is enough. So do other programs, and
-            # processes for handlers that compute.
+            # Isolated workers get few tasks at a time, so a small journal is enough. The same holds for programs
+            # that pull tasks, and for processes for handlers that compute.
             is_small = kind not in ("io", "cpu")
             size = SMALL_JOURNAL_BYTES if is_small else self._settings.journal_bytes
             self.slots[kind].append(Slot(kind, self._journal(name, size)))
@@ -176,7 +175,7 @@ class WorkerSupervisor:
         return msgspec.structs.replace(self._spec, app_dir=app_dir, code_dir=code_dir)
 
     def _free_slot(self) -> Slot:
-        """Returns an I/O slot without a process. Makes one if the processes of former code have all."""
+        """Returns an I/O slot without a process. Adds a slot if processes with former code occupy all of them."""
         slots = self.slots["io"]
         for slot in slots:
             if slot.process is None and slot.timer is None:
@@ -219,7 +218,7 @@ class WorkerSupervisor:
             for slot, process in alive:
                 if slot.handed:
                     busy_at[slot] = now
-                # ``grace_s`` is for tasks, which end at their time-to-run, and not for a process that hangs idle.
+                # ``grace_s`` is meant for running tasks. A process that hangs without a task gets only EXIT_S.
                 if now >= min(deadline, busy_at[slot] + EXIT_S):
                     process.kill("the node stopped")
             await asyncio.sleep(0.01)
@@ -231,8 +230,8 @@ class WorkerSupervisor:
         """Sends SIGKILL to all workers that have ever got a task. Their tasks are reported later, when the loop
         learns of their ends.
 
-        The others stay. To start a worker takes much processor time, which can cost a busy node its next lease.
-        If it then killed the workers that start, it would never work again."""
+        Unused workers stay. Starting a worker takes much processor time, which can cost a busy node its next lease.
+        If each lost lease also killed the starting workers, the node would never work again."""
         for slot in self.all:
             if slot.process is not None and not slot.journal.is_unused:
                 slot.process.kill(why, killed_for)

@@ -1,7 +1,7 @@
 """The work of a node that waits for a worker, and which of it is next.
 
 Work of a busy queue is claimed for some hundred milliseconds ahead. If workers got it in the order of the claims, a
-task that was claimed just now would wait for all of it. So the handlers of each queue have a line of their own, and
+task that was claimed just now would wait for all of it. So each handler of each queue has a line of its own, and
 the lines share the workers by start-time fair queueing, as the claims do (node/coordinator/fair_queues.py).
 """
 

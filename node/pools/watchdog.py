@@ -57,7 +57,8 @@ class WorkerWatchdog:
         self._scan = asyncio.get_running_loop().call_later(wait_s, self._look)
 
     def _weigh(self) -> None:
-        """Looks for processes that use too much memory. Also at idle ones: quick tasks may have left it there."""
+        """Looks for processes that use too much memory. Also checks idle ones, because short tasks may have made
+        them grow."""
         self._weighing = None
         for slot in self._slots():
             if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
