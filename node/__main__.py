@@ -66,8 +66,8 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def wait_for_a_line() -> bool:
-    """Imports the node's modules, and waits until there is a line on standard input. Returns False if it is closed
-    before. So `oncekeeper dev` can replace a node without waiting for the imports."""
+    """Imports the node's modules, and waits until there is a line on standard input. Returns False if the input is
+    closed first. So `oncekeeper dev` can replace a node without waiting for the imports."""
     import_modules()
     return bool(sys.stdin.readline())
 
@@ -76,8 +76,8 @@ def import_modules() -> None:
     """Imports the node's modules, without the machine's root certificates.
 
     aiohttp loads those when it is imported, which takes a quarter of a node's start. A node never uses them: it
-    trusts only the authority of its own cluster. The garbage collector would look through all modules again and
-    again while they are imported, and later in each full collection.
+    trusts only the authority of its own cluster. The garbage collector is off during the import, and the modules
+    are frozen afterwards. Otherwise it would scan them again and again, also in each later full collection.
     """
     variable = "SSL_CERT_FILE"  # OpenSSL reads the certificates from there
     configured = os.environ.get(variable)

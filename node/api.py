@@ -4,9 +4,9 @@
 Everything runs on the node's event loop. Work that would block it runs in threads: work on the task log by
 ``with_log``, and reads of the history because ``HistoryStore`` may be read from any thread.
 
-The merged views (``/v1/status`` and ``/v1/tasks``) add up the ``LocalStatus`` of all nodes. So that they say
-"idle" only if it is true, a ``LocalStatus`` must show one moment of its node: its partitions reflect every ledger
-entry up to its ``applied_index``, and every offset below a partition's ``frontier``.
+The merged views (``/v1/status`` and ``/v1/tasks``) add up the ``LocalStatus`` of all nodes. They must not say
+"idle" wrongly, so a ``LocalStatus`` must show one moment of its node: its partitions reflect every ledger entry up
+to its ``applied_index``, and every offset below a partition's ``frontier``.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     workers: dict[str, int] = {}  # statistics for people, e.g. {"cpu": 2, "io": 1, "busy": 1, "restarts": 0}
     refused: dict[str, int] = {}  # Raft connections that were refused, by reason (raft/transport/)
     notes: tuple[str, ...] = ()  # what a person should know ("history.db cannot be written: …")
-    queues: tuple[str, ...] = ()  # whose tasks it takes; empty: those of all queues
+    queues: tuple[str, ...] = ()  # the queues whose tasks it takes; empty: all
     code: str = ""  # the deployed code that its new workers run, such as "shop-1.4.2 (7)"
     unserved: tuple[str, ...] = ()  # queues of tasks that it has read, and that no live node takes
     keys: tuple[str, ...] = ()  # ids of the keys that decrypt tasks here
@@ -141,7 +141,7 @@ class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     schedule_keys: tuple[str, ...] = ()  # the keys that schedules in the ledger need
     clock_ms: int = 0  # its wall clock
     lacks: str = ""  # why it cannot work: "log" or "workers"
-    stalls: tuple[Stall, ...] = ()  # tasks that will not move without a person, as it has found them last
+    stalls: tuple[Stall, ...] = ()  # tasks that will not move without a person, as of its last look
     outbox: int | None = 0  # rows in the outbox at least; None: not known. A busy node does not look.
     last_index: int = 0  # of its Raft journal; at most 1 if the node has never had a ledger
 
@@ -166,22 +166,22 @@ class DeployedCode(msgspec.Struct, frozen=True):
     number: int
     """The newest deployment that it has accepted."""
     runs: int
-    """The one whose code its new workers run."""
+    """The deployment whose code its new workers run."""
     code: str
     trouble: str
     signed: tuple[Signed, ...]
-    """All that it keeps, the newest first."""
+    """All deployments that it keeps, the newest first."""
     have_run: tuple[int, ...] = ()
-    """Those with which workers have started on this node."""
+    """The deployments with which workers have started on this node."""
 
 
 class CodeCheck(msgspec.Struct, frozen=True):
-    """What came of trying code on a node."""
+    """The result of trying code on a node."""
 
     error: str
     handlers: list[str]
     lost: list[str]
-    """Handlers that the code lacks and that run now."""
+    """Handlers that the running code has, and the new code lacks."""
 
 
 class Deploys(Protocol):
@@ -197,7 +197,7 @@ class Deploys(Protocol):
 
 
 class LedgerAndLog(Protocol):
-    """The part of a node that changes to single tasks need. The in-memory cluster for tests has it too."""
+    """The part of a node that is needed to change single tasks. The in-memory cluster for tests has it too."""
 
     @property
     def ledger(self) -> Ledger:
@@ -333,7 +333,7 @@ class NodeApi(LedgerAndLog, Protocol):
         ...
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
-        """Returns how far a task is that runs on this node, if it has told."""
+        """Returns the progress that a task on this node has reported, if any."""
         ...
 
     def stop(self, task_id: TaskId) -> None:

@@ -67,7 +67,7 @@ class CrashPoint:
 
 
 class UnseenTasks:
-    """Plays a replica that is always behind: when it is first asked for a task, it does not know it.
+    """Imitates a replica that is always behind: when it is first asked for a task, it does not know it.
 
     So the node claims tasks that another node has claimed, or that are suspects, and the ledger must refuse that.
     Without this class such claims are rare, because nodes look at their own replica first.

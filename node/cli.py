@@ -1,4 +1,5 @@
-"""A command ``oncekeeper`` that release ea6472ef has installed from a checkout imports ``main`` from here."""
+"""Keeps an old ``oncekeeper`` command working: if release ea6472ef installed it from a checkout, it imports
+``main`` from here."""
 
 from oncekeeper.cli import main
 

@@ -213,7 +213,7 @@ class LocalNodeApi:
         if any(isinstance(command, AllocateIds) for command in commands):
             await self._node.until_ids_are_safe(timeout_ms)
         elif not all(isinstance(command, Extend) for command in commands):
-            # Whoever has asked for a change may rely on it at another node next, for example with a new key.
+            # The caller may next rely on this change at another node, for example by using a new key there.
             self._node.replica.want_news()
         return (await self._node.requests.propose(commands, timeout_ms)).answers
 
@@ -259,8 +259,9 @@ class LocalNodeApi:
 
 
 def _store_or_raise(log: TaskLog, submits: list[Batches]) -> Committed:
-    """Raises the error of the log if all submits have got it. Only then the log's thread learns that the log is
-    away, and lets the calls behind this one fail at once (node/effects/log_access.py)."""
+    """Stores the submits. If all of them fail because the log is away, raises that error. The log's thread needs
+    the exception to learn that the log is away, and to let the calls behind this one fail at once
+    (node/effects/log_access.py)."""
     done = store_together(log, submits)
     error = done.outcomes[0]
     if isinstance(error, LogUnusable | UnknownAppend) and all(

@@ -5,7 +5,7 @@
 
 All of it runs on one event loop. Work that would block the loop runs in the log's thread, the history's thread or
 the workers. At the start, first the replica catches up. Then the node compares the ledger with the log, and opens a
-session. Only then does it take work, and tells the ledger what the work journals of its former incarnations prove.
+session. After that it takes work, and tells the ledger what the work journals of its former incarnations prove.
 node/shutdown.py stops it.
 """
 
@@ -121,7 +121,8 @@ class Node:
             ),
         )
         self.is_restored = parts.restore_note.at_ms() > 0
-        """The cluster goes on from a copy or a survivor, and must recover before it gives out ids or takes work."""
+        """Whether the cluster was restored from a copy or a surviving node. Then it must recover before it gives
+        out ids or takes work."""
         if self.is_restored:
             for each in parts.evidence.incarnations():
                 parts.evidence.forget(each)  # these journals do not know what ran after the copy was made
@@ -329,8 +330,9 @@ class Node:
             self.parts.incarnations.distrust()
             raise OldCopy(self.config.data_dir, seen)
         self.parts.incarnations.joins()
-        # The number of this process may be one that the ledger knows already: incarnations count seconds, and a new
-        # disk or a copy knows no earlier ones. Joining under it would continue the session of that earlier one.
+        # The ledger may know this process's incarnation number already: the numbers come from the clock's seconds,
+        # and a new disk or a copy does not know the earlier ones. Joining under a known number would continue an
+        # earlier incarnation's session.
         self.incarnation = self._next_incarnation(seen + 1)
         await self.jobs.versions.raise_new_ledger()
         await self._be_admitted()
@@ -426,7 +428,7 @@ class Node:
             _log.critical("the node stops and stays down: %s", cause)
             self._shutdown.exit_code = EXIT_BAD_CONFIG
         else:
-            is_ours = not isinstance(error, WorkerStartError)  # that one names the place in the application
+            is_ours = not isinstance(error, WorkerStartError)  # its text names the place in the application
             _log.critical("the node stops: %s", error, exc_info=error if is_ours else None)
             self._shutdown.exit_code = self._shutdown.exit_code or 1
         self._performer.end()
@@ -579,7 +581,7 @@ class Node:
     # --- the log --------------------------------------------------------------------------------------------
 
     def _woken(self, partitions: frozenset[int] | None) -> None:
-        # Every node is told of every task, so leave those of the others at once.
+        # Every node is told of every task, so ignore the partitions of other nodes at once.
         if partitions is None or self.coordinator.owns_any(partitions):
             self._feed(m.MoreToRead(partitions))
 

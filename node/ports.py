@@ -157,9 +157,9 @@ class LogPart(Protocol):
         answer: Callable[[T], None],
         failed: Callable[[LogUnusable], None],
     ) -> None:
-        """Reads from the log. Then calls ``answer`` or ``failed`` on the event loop: before this returns if the log
-        is near, else later, and in the order of the calls. Given to ``store_of``, the reader reads delayed
-        tasks."""
+        """Reads from the log. Then calls ``answer`` or ``failed`` on the event loop: before this returns if the
+        event loop reads the log directly (a file, or Kafka's buffers), else later, in the order of the calls. To
+        read delayed tasks, ``work`` passes its argument to ``store_of``."""
         ...
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
@@ -211,12 +211,12 @@ class WakePart(Protocol):
 
 @runtime_checkable
 class PausableWake(Protocol):
-    """A WakePart whose news can wait outside of the process, so that they do not wake it."""
+    """A WakePart that can leave its messages in the socket for a while, so that they do not wake the process."""
 
     def pause(self) -> None: ...
 
     def resume(self) -> None:
-        """Tells at once what has come during the pause."""
+        """Delivers at once the messages that arrived during the pause."""
         ...
 
 
@@ -264,7 +264,8 @@ class IncarnationsPart(Protocol):
         ...
 
     def is_behind(self, seen: int) -> bool:
-        """Whether the ledger has ``seen`` a later incarnation than this node's disk knew of at the start."""
+        """Whether ``seen``, the ledger's last incarnation of this node, is later than any that the disk knew of at
+        the start."""
         ...
 
     def joins(self) -> None:

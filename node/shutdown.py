@@ -1,8 +1,8 @@
 """Stops a node in order.
 
 The node gives its partitions away and claims nothing more. Its running tasks end and are settled, and then it
-closes its session. It votes on while other nodes need it for a majority. A node that has failed leaves out all that
-can wait: its open claims become suspects, and evidence decides.
+closes its session. It keeps voting in Raft while other nodes need it for a majority. A node that has failed skips
+every step that is not urgent: its open claims become suspects, and evidence decides.
 """
 
 from __future__ import annotations
@@ -106,7 +106,8 @@ class Shutdown:
         keep their sessions, and would have to kill their tasks. The ledger closes sessions one after the other, so
         two nodes cannot both believe that the other one stays."""
         this, voters = self._parts.config.node_id, self._replica.members[1].voters
-        # Nodes that are not stopped with this one go on to claim tasks. Wait only for those of the first moments.
+        # Nodes that are not stopped with this one go on to claim tasks. So wait only for claims that are made in
+        # the first SETTLE_S_MAX seconds.
         latecomers_ms = self._parts.clock.monotonic_ms() + SETTLE_S_MAX * 1000
         last_fence = self._ledger.applied_index
         while this in voters and not self.exit_code and self._parts.clock.monotonic_ms() < until_ms:
@@ -124,8 +125,8 @@ class Shutdown:
     async def _stop_pools(self) -> None:
         """Stops the workers. When it returns, they have reported on all their tasks.
 
-        Only a node that failed does not wait for workers that cannot be killed because they hang in the kernel.
-        They hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
+        A worker that hangs in the kernel cannot be killed. The node waits for it, unless the node has failed. Such
+        workers hold the locks of their journals, so the node's next incarnation waits for them before it testifies.
         """
         stopping = asyncio.ensure_future(self._pools.stop(self._parts.config.drain_ms_max / 1000))
         failed_s = 0.0

@@ -239,7 +239,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         slots={
             "cpu": settings.cpu_workers or settings.io_workers * min(ROOM_MIN, settings.io_threads),
             "io": settings.io_workers
-            * min(ROOM_MIN, settings.io_threads),  # at the start: RoomChanged tells more
+            * min(ROOM_MIN, settings.io_threads),  # at the start; RoomChanged updates it
             "async": settings.io_workers * settings.async_tasks_max,
             "isolated": settings.isolated_workers,
             APART: settings.isolated_workers,
