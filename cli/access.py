@@ -39,7 +39,7 @@ def add(
 ) -> None:
     """Let a person or program use the cluster, and print its key. A known name gets a new role and key.
 
-    People sign in to the web console with it. Programs take it as ONCEKEEPER_TOKEN.
+    People sign in to the web console with the key. Programs read it from ONCEKEEPER_TOKEN.
     """
     end = {"expires": (datetime.now(UTC) + timedelta(days=days)).isoformat()} if days else {}
     made = connect(cluster).put(f"/v1/access/{quoted(name)}", role=role, **end)

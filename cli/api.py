@@ -31,7 +31,8 @@ def directory_of(cluster: str | None) -> Path:
 
 
 def user_name() -> str:
-    """Returns the name under which this user's acts are recorded. In containers a user often has only a number."""
+    """Returns the name under which this user's changes are recorded. In containers a user often has only a
+    number."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # OSError from Python 3.13 on
@@ -39,7 +40,7 @@ def user_name() -> str:
 
 
 class Unanswered(CliError):
-    """No node answered. ``maybe``: one of them may have carried out the request nevertheless."""
+    """No node answered. ``maybe`` is true if a node may still have carried out the request."""
 
     def __init__(self, message: str, maybe: bool) -> None:
         super().__init__(message, UNREACHABLE)
@@ -54,7 +55,7 @@ class Api:
         self.name = name
         self.directory: Path | None = None  # the cluster's data directory, if it is on this machine
         self.way = ([str(target) for target in targets], token, tls)
-        """How the console reaches the same nodes: HOST:PORT of each, the token, and what checks certificates."""
+        """What the console needs to reach the same nodes: their addresses, the token, and the TLS context."""
         self._nodes = ApiClient(*self.way, name)
         self._nodes.float_hook = digits.read_number
 

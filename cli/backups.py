@@ -60,7 +60,7 @@ def restore(
 
 
 def _caught_up(cluster: ClusterDirectory) -> str:
-    """Returns a node of this machine that has everything that was decided before."""
+    """Returns a node of this machine whose ledger is up to date. Raises CliError if there is none."""
     api = connect_directory(cluster.dir)
     for node in cluster.here:
         api.keep_only([cluster.peers[node].http])

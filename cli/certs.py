@@ -184,7 +184,7 @@ def install(
 
 def _take_effect(cluster: ClusterDirectory, restart: bool) -> list[str]:
     """Restarts this machine's nodes, if that is wanted and a supervisor runs. Returns their names."""
-    from oncekeeper.cli.starting import restart_groups  # it imports much
+    from oncekeeper.cli.starting import restart_groups  # slow to import
 
     if not restart or not is_held(cluster.supervisor_lock):
         note("nodes use the new files from their next start on")

@@ -139,7 +139,7 @@ def down(
     cluster = open_cluster(directory_of(dir))
     if timeout is None:
         # Wait longer than the supervisor does, so that the supervisor kills the nodes, and logs it.
-        # If the machine has no node any more, its supervisor may still run.
+        # The default is for a machine that has no node any more, but whose supervisor still runs.
         timeout = max((drain_s(cluster, node) for node in cluster.here), default=0) + 10
     if not held_locks(cluster):
         told = {"dir": str(cluster.dir), "stopped": [], "killed": []}
@@ -167,7 +167,7 @@ def restart(
     json: JsonOption = False,
 ) -> None:
     """Restart this machine's nodes, for new code or settings."""
-    from oncekeeper.cli.upgrading import replace_former_supervisor  # it imports much
+    from oncekeeper.cli.upgrading import replace_former_supervisor  # slow to import
 
     cluster = open_cluster(directory_of(dir))
     replace_former_supervisor(cluster, timeout, ignore if json else say)
@@ -189,7 +189,7 @@ def upgrade(
     json: JsonOption = False,
 ) -> None:
     """Restart this machine's nodes with the installed release, one after the other, while tasks run."""
-    from oncekeeper.cli.upgrading import upgrade_nodes  # it imports much
+    from oncekeeper.cli.upgrading import upgrade_nodes  # slow to import
 
     done = upgrade_nodes(open_cluster(directory_of(dir)), timeout, finish=finish, say=ignore if json else say)
     if json:
@@ -217,8 +217,8 @@ def recover(
     timeout: Annotated[float, Option(parser=seconds, help="Time until the cluster must take work.")] = 3600.0,
     json: JsonOption = False,
 ) -> None:
-    """Run again with this machine's nodes, after most nodes or their disks were lost."""
-    from oncekeeper.cli.recovering import recover_cluster  # it imports much
+    """Restart the cluster with only this machine's nodes, after most nodes or their disks were lost."""
+    from oncekeeper.cli.recovering import recover_cluster  # slow to import
 
     recover_cluster(directory_of(dir), backup, host, ran_until, timeout, json)
 
@@ -250,8 +250,8 @@ def restored(
         said = "nodes take this directory for the original"
     else:
         for home in homes:
-            # Delete the work journals. They may be older than the last run of the nodes, and would then prove
-            # that tasks never started which have started.
+            # Delete the work journals. They may be older than the last run of the nodes. They would then say
+            # "never started" about tasks that did start.
             for incarnation in incarnations(home / "work"):
                 forget(home / "work", incarnation)
         restore_note.write(wall_ms())
@@ -271,7 +271,7 @@ def start(
     refuse_elsewhere(cluster, node)
     process = start_node(cluster, node)
     api = connect_directory(cluster.dir)
-    api.keep_only([cluster.peers[node].http])  # another one may be silent
+    api.keep_only([cluster.peers[node].http])  # other nodes may not answer, and would delay us
     deadline = time.monotonic() + timeout
     said = "it does not answer"
     while time.monotonic() < deadline:

@@ -82,7 +82,8 @@ def console(
         tell(running_url(directory))
     else:
         with ExitStack() as held:
-            # On a full disk other commands cannot find this console. It serves the person who has started it.
+            # On a full disk the lock file cannot be written, so other commands cannot find this console. If a
+            # person started the console, it runs anyway.
             needless = () if supervisor else (OSError,)
             with suppress(*needless):
                 held.enter_context(hold_lock(directory / CONSOLE_LOCK, f"a console of {directory}"))
@@ -94,7 +95,7 @@ def console(
                     if supervisor:
                         raise
                     note(f"{error}. So other commands do not find this console")
-                if not supervisor:  # its output is a log, where no link should stand
+                if not supervisor:  # a supervisor logs our output, and a link is a secret
                     tell(at)
 
             _run(api, listen, url, known, ready)
@@ -118,7 +119,7 @@ def _run(api: Api, listen: str, url: str, settings: Settings, ready: Any) -> Non
     from oncekeeper.console.server import ConsoleServer
     from oncekeeper.console.sign_in import SignInProvider
 
-    # First the port of the console that ran here before, so that its address stays the same.
+    # Try the port of the previous console first, so that the address stays the same.
     host, ports = LOOPBACK, [*(port for port in PORTS if port == _last_port(api.directory)), *PORTS, 0]
     if listen:
         named, _, port = listen.rpartition(":")

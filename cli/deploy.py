@@ -1,4 +1,4 @@
-"""`deploy`: gives signed code to all nodes, and `certs deployer|accept`: the key for that."""
+"""`deploy`: gives signed code to all nodes, and `certs deployer|accept`: make and accept the signing key."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 CHECK_S = 100.0
 TROUBLE_S = 10.0
-"""How long a node may have trouble with the code before the command gives up. It tries again every few seconds."""
+"""How long a node may fail to run the code before the command gives up. The node tries again every few seconds."""
 
 
 def deploy(
@@ -83,7 +83,8 @@ def deploy(
             f"nothing was changed, because this code does not have {', '.join(sorted(lost))}. If that is right, "
             "say --drop: their tasks become dead letters"
         )
-    # After a way back, tasks of newer code wait. They go on to wait if the next code does not have it either.
+    # After `deploy --back`, tasks wait if only the newer code had their handler. They keep waiting if this code
+    # lacks the handler, too.
     lost |= set(former).difference(*(each["handlers"] for each in answers))
     awaited = () if drop else tuple(sorted(lost))
     wanted = replace(wanted, act="run", awaited=awaited)
@@ -109,7 +110,8 @@ def deploy(
 
 
 def _next(api: Api, *, back: bool) -> tuple[Deployment, tuple[str, ...]]:
-    """Returns the next deployment, for a way back with its wheels, and the handlers that are awaited now."""
+    """Returns the next deployment, and the missing handlers for which tasks wait now. With ``back``, the
+    deployment has the wheels of the previous code."""
     cluster_id, nodes = _ask(api)
     known = _history(nodes)
     have_run = {number for node in nodes for number in node.have_run}
@@ -142,7 +144,8 @@ def _history(nodes: Sequence[DeployedCode]) -> list[Deployment]:
 def way_back(known: Sequence[Deployment], have_run: Container[int]) -> tuple[int, tuple[WheelFile, ...]]:
     """Returns the number and the wheels of the code that ran before. ``known``: the newest first.
 
-    What never ran, or was given up by a way back, does not count. So each call goes one further, as "undo" does."""
+    Deployments that never ran, or that `--back` has undone, do not count. So each `--back` goes one more step
+    back, like "undo" in an editor."""
     done: list[tuple[int, tuple[WheelFile, ...]]] = []
     if known and known[-1].number == 1:
         done.append((0, ()))  # the application as it is installed
@@ -176,7 +179,8 @@ def _wait(api: Api, wanted: Deployment, names: Sequence[str], timeout_s: float) 
         late = [node for node in states if node.runs != wanted.number or newest[node.node] != [wanted]]
         if states and not late:
             return states
-        # A node tells of its trouble with former code until it runs this one, which may take long to import.
+        # A node keeps reporting its trouble with earlier code until it runs this deployment, and the import may
+        # take long. So ignore trouble that is about other deployments.
         reasons = sorted({node.trouble for node in late if _is_about(node.trouble, wanted)})
         trouble = {why: [node.node for node in late if node.trouble == why] for why in reasons}
         if trouble and time.monotonic() - began > TROUBLE_S:

@@ -1,10 +1,10 @@
 """`dev`: one node for people who write handlers. It starts again when a file changes, and keeps no data.
 
 The next node's process is started in advance, and waits until it is needed. So a change takes effect within a
-second, although importing a node's modules takes about half of one.
+second, although importing a node's modules takes about half a second.
 
-We look at the files again and again. The kernel could report changes (inotify), but it allows only so many
-watched folders, and a `node_modules` or a folder of pictures would use them up, also for the editor.
+We poll the files. The kernel could report changes (inotify), but it limits the number of watched folders. A
+`node_modules` or a folder of pictures would reach that limit, and the editor could then watch nothing either.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
 from oncekeeper.node.cluster.locks import hold_lock, is_held
 from oncekeeper.node.cluster.spawning import spawn_node
 
-MARK = "made-by-dev"  # the file in a data directory that `dev` may delete
+MARK = "made-by-dev"  # `dev` may delete a data directory that has this file
 NODE = "n1"
 START_S_MAX = 300.0
 DRAIN_MS_MAX = 5_000  # a change waits this long for running tasks
-QUICK_S = 1.0  # a wait that is longer is explained
+QUICK_S = 1.0  # if a stop takes longer, we tell the user why
 LOOK_AT_CODE_S = 0.2
-LOOK_SHARE_MAX = 0.03  # of our time
+LOOK_SHARE_MAX = 0.03  # the share of the time that polling the files may take
 SETTINGS = {"drain_ms_max": DRAIN_MS_MAX, "log_executed": True}
 
 
@@ -68,7 +68,7 @@ def dev(
 
 
 def follow(node: DevNode, app_dir: Path) -> None:
-    """Starts the node again whenever the code is not any more what it was before the last start."""
+    """Starts the node again whenever the code has changed since the last start."""
     while True:
         code = Code(app_dir)
         node.start(code)
@@ -82,7 +82,7 @@ def follow(node: DevNode, app_dir: Path) -> None:
 
 
 class Code:
-    """The Python files below a folder, as they were when this was made."""
+    """The Python files below a folder, as they were when this object was created."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -122,7 +122,7 @@ def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[Cluster
     if is_held(directory / "supervisor.lock"):
         raise BadUsage(f"`oncekeeper dev` runs already with {directory}: name another one with --dir")
     if is_ours:
-        delete(directory)  # that `dev` was killed
+        delete(directory)  # left by an earlier `dev` that was killed
     cluster = create(
         directory, nodes=1, app=app, app_dir=app_dir, settings=SETTINGS, tls=False, http_tls=False
     )
@@ -131,13 +131,14 @@ def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[Cluster
         try:
             yield cluster
         finally:
-            # OSError: a program that submits has made a file. The next `dev` deletes it.
+            # OSError: a program that submits has created a file there meanwhile. The next `dev` deletes it.
             with contextlib.suppress(OSError):
                 delete(directory)
 
 
 def delete(directory: Path) -> None:
-    """Deletes a data directory of ours. The mark goes last: if we are killed, the next `dev` continues."""
+    """Deletes a data directory that `dev` made. The file MARK is deleted last, so that the next `dev` can finish
+    the job if we are killed."""
     for path in sorted(directory.iterdir(), key=lambda path: path.name == MARK):
         if path.is_dir():
             shutil.rmtree(path)
@@ -184,7 +185,7 @@ class DevNode:
             note(f"{self._cluster.app} is ready after {time.monotonic() - began:.1f} s")
 
     def has_died(self) -> bool:
-        """Whether the node has ended after it was ready. Says so."""
+        """Whether the node has ended after it was ready. If so, tells the user."""
         if self._node is None or self._node.poll() is None:
             return False
         note(f"the node ended with {self._node.returncode}, and starts again")
@@ -202,7 +203,8 @@ class DevNode:
             self._node.wait()
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Handles Ctrl-C. Only the first one raises KeyboardInterrupt, so no other can disturb the end."""
+        """Handles Ctrl-C. Only the first one raises KeyboardInterrupt, so that a second one cannot interrupt the
+        clean-up. The second one kills the node."""
         if not self._is_ending:
             self._is_ending = True
             raise KeyboardInterrupt
@@ -227,8 +229,8 @@ class DevNode:
 
 
 def is_of_interest(line: Line) -> bool:
-    """Leaves out what the node says of itself, unless it is a problem. What the application prints when it is
-    imported, and what programs print that its tasks start, names no task, but a worker."""
+    """Whether `dev` shows this line. It hides the node's own lines of level "info". Lines that name only a worker
+    are shown: they have the output of the application's import, or of programs that tasks start."""
     is_ours = str(line.get("logger")).startswith("oncekeeper.") and not line.keys() & {
         "task",
         "handler",

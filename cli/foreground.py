@@ -53,7 +53,8 @@ class Foreground:
                     await watching
         if self._failure:
             raise CliError(self._failure)
-        # After a failure a service manager starts us again, which would undo `cluster down`.
+        # SIGTERM counts as success. After a failure, a service manager would start us again, and so undo `cluster
+        # down`.
         return DONE if self._ready or self._is_terminated else FAILED
 
     def _terminated(self) -> None:

@@ -32,7 +32,7 @@ keys_app = Typer(no_args_is_help=True)
 KeyArgument = Annotated[str, Argument(metavar="KEY", help="Its id, as `oncekeeper keys list` shows it.")]
 
 UNUSED_S = 4.0
-"""The time after a change of the file until no program of this machine encrypts with a former key
+"""How long programs of this machine may still encrypt with the previous key after the key file has changed
 (oncekeeper/encryption/aes_gcm.py)."""
 
 
@@ -168,7 +168,8 @@ def _write(source: Source, keys: dict[str, bytes]) -> None:
 
 
 def _mode(file: Path) -> int:
-    """Returns the mode for the file. If it is root's, the nodes may read it as members of its group."""
+    """Returns the permissions for the file. An existing file keeps its own, because it may belong to root, and
+    the nodes then read it as members of its group."""
     return S_IMODE(file.stat().st_mode) if file.exists() else 0o600
 
 
@@ -185,7 +186,8 @@ def _nodes(cluster: ClusterDirectory) -> dict[str, dict[str, Any]]:
 
 
 def _needed(cluster: ClusterDirectory, nodes: dict[str, dict[str, Any]]) -> dict[str, set[str]]:
-    """Returns for each place on this machine, and for those that all share, the keys that it needs."""
+    """Returns the ids of the keys that each store needs: the schedules, the task log, the history files of this
+    machine, and the history in PostgreSQL."""
     needed = {"schedules": set[str]().union(*(row.get("schedule_keys", ()) for row in nodes.values()))}
     for place, heads in _heads(cluster):
         needed[place] = keys_in(heads)

@@ -77,14 +77,14 @@ class TailedLog:
                 self._file = self.path.open("rb")
             except FileNotFoundError:
                 return []
-        # Look first, and read then: what was written before the rotation must not be missed.
+        # Check for a rotation before reading. In the reverse order we could miss the last lines of the old file.
         was_rotated = self._was_rotated(self._file)
         size = self._file.seek(0, 2)
         if self._at < 0:
             self._at = max(0, size - EARLIER_BYTES_MAX)
             if self._at:
                 self._file.seek(self._at)
-                self._at += len(self._file.readline())  # the end of a line
+                self._at += len(self._file.readline())  # skip the rest of a partial line
         elif size < self._at:
             self._at, self._rest = 0, b""  # it was emptied: logrotate does so with copytruncate
         self._file.seek(self._at)
@@ -108,7 +108,7 @@ class TailedLog:
 
 
 def parsed(text: bytes) -> Line:
-    """Returns the fields of a line. One that a library or the interpreter has written has only a message."""
+    """Returns the fields of a line. A line that is not JSON, such as a library's output, gets only a message."""
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -159,7 +159,7 @@ class Printer:
 
 
 def local_time(text: str) -> str:
-    """Returns the time of day here, with tenths of a second left out."""
+    """Returns the local time of day, in whole seconds."""
     try:
         return datetime.fromisoformat(text).astimezone().strftime("%H:%M:%S")
     except ValueError:

@@ -102,7 +102,7 @@ def invite(
     cluster = open_cluster(directory_of(dir))
     _refuse_left(cluster)
     _refuse_keyless(cluster)
-    # A machine that has joined itself does not know which others have.
+    # Only the inviting machine records which nodes have joined. So also leave out the nodes that answer.
     chosen = nodes or [node for node in never_joined(cluster) if not is_answered(cluster.peers[node].http)]
     for node in chosen:
         if node not in cluster.peers:
@@ -153,7 +153,7 @@ def _refuse_hosts(hosts: list[str], log: str) -> None:
 
 
 def _refuse_left(cluster: ClusterDirectory) -> None:
-    """Raises CliError if no node of this machine is left, under whose certificate others could join."""
+    """Raises CliError if this machine has no node any more. An invitation needs the certificate of such a node."""
     if not cluster.staying:
         raise CliError(
             f"{cluster.dir}: no node of this machine is left in the cluster. Copy certs/ca.key to a machine "

@@ -56,7 +56,8 @@ OF_ONE_NODE: Final = frozenset(
 def new_address(known: Mapping[str, Any], host: str | None) -> tuple[str, dict[str, object]]:
     """Returns a name that was never used, and where that node listens. ``known``: the answer of /v1/members.
 
-    If a node at this host was added and has not caught up yet, returns that one: the command was interrupted."""
+    If a node at this host was added and has not caught up yet, an earlier command was interrupted. Then the
+    function returns that node."""
     used = {*known["removed"], *(row["node"] for row in known["members"])}
     number = next(number for number in range(len(used) + 1, 2 * len(used) + 2) if f"n{number}" not in used)
     if host is None:
@@ -75,7 +76,8 @@ def has_caught_up(row: Mapping[str, Any]) -> bool:
 
 
 def follow_list(api: Api, cluster: ClusterDirectory) -> ClusterDirectory:
-    """Writes the cluster's newest list into this machine's ``cluster.json``, because its node may be down."""
+    """Writes the newest list of members into this machine's ``cluster.json``. A node usually does that, but this
+    machine's node may be down."""
     newest = api.get("/v1/members/list")
     members = msgspec.convert(newest["members"], Members)
     keep_members(cluster.dir, newest["index"], peers_of(members))
@@ -86,7 +88,7 @@ def make_files(cluster: ClusterDirectory, node: str) -> None:
     """Makes certificate and directory of a new node on this machine. It gets the settings of the first one here."""
     settings = tomllib.loads(read_text(cluster.config_path(cluster.here[0])))
     if cluster.tls or cluster.http_tls:
-        # An earlier attempt may have made one, and then the node was not added.
+        # An earlier attempt may have made a certificate, and then failed to add the node.
         issue(CertFiles(cluster.certs_dir), cluster.cluster_id, node, (), days=DAYS_UNWATCHED, replace=True)
     given = {name: value for name, value in settings.items() if name not in OF_ONE_NODE}
     make_home(cluster.dir, node, given, is_new=False)

@@ -22,7 +22,7 @@ def seconds(given: str | float) -> float:
 
 
 def iso_text(typed: str) -> str:
-    """Returns a time as ISO 8601 has it, also if it was copied from ``why``: 2026-12-24 18:00:00.000 UTC."""
+    """Returns a time in ISO 8601 format, also if it was copied from ``why``: 2026-12-24 18:00:00.000 UTC."""
     text = typed.strip()
     return text[:-3].rstrip() + "Z" if text.upper().endswith("UTC") else text
 

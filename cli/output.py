@@ -23,20 +23,20 @@ INTERRUPTED = 130  # 128 + SIGINT, as in shells; typer returns it after Ctrl-C
 CELL_CHARS_MAX = 10_000
 """The time that rich needs to fold a word grows with the square of its length, and a body may have megabytes."""
 
-# What a terminal would obey instead of showing it, and what changes the direction or the lines of a text. Lone
-# surrogates stand for bytes that are no UTF-8.
+# Characters that a terminal would execute instead of showing, or that change the direction of a text or break its
+# lines. Lone surrogates stand for bytes that are not UTF-8.
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 def printable(text: str) -> str:
     """Returns the text with control characters written out as in JSON, except for line feeds and tabs.
 
-    Errors, keys, names and printed output come from handlers and from strangers."""
+    Errors, keys, names and printed output come from handlers and other programs, so they cannot be trusted."""
     return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text.replace("\r\n", "\n"))
 
 
 def one_line(text: str) -> str:
-    """Like ``printable``, for a text that must not seem to be several lines of ours."""
+    """Like ``printable``, but also escapes line feeds, so that the text cannot fake further lines of our output."""
     return printable(text).replace("\n", "\\n")
 
 

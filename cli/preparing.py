@@ -79,7 +79,8 @@ def check_application(app: str, app_dir: Path) -> None:
 
 
 def have_deployed_code(cluster: ClusterDirectory) -> bool:
-    """Whether this machine's nodes need no installed application. Each has tried its code when it was deployed."""
+    """Whether this machine's nodes need no installed application. That is so if all of them have deployed code,
+    which they checked when it was deployed."""
     runs = []
     for node in cluster.here:
         keys = read_public_keys(load_config(cluster.config_path(node)).deploy_keys)
@@ -104,8 +105,9 @@ def prepare(
     keys: str | None = None,
     tls: bool = True,
 ) -> ClusterDirectory:
-    """Makes the data directory, or opens the one that is there. Changes its application, or where its history goes
-    and its keys come from, if others are named. ``hosts``: the machines of a new cluster, if it has several."""
+    """Makes the data directory, or opens the one that is there. Changes its application, its history database and
+    its source of keys, if the arguments name new ones. ``hosts``: the machines of a new cluster, if it has
+    several."""
     refuse_shown_password({"history": history})
     given = {"history": history, "encryption_keys": None if keys is None else check_keys(keys)}
     changes: dict[str, object] = {name: value for name, value in given.items() if value is not None}
@@ -201,7 +203,7 @@ def _refuse_other_log(cluster: ClusterDirectory, log: Mapping[str, object]) -> N
         standing = getattr(config, name)
         if value != standing:
             raise BadUsage(
-                # Not the value, which may have a password.
+                # Do not show the given value, which may contain a password.
                 f"{name} cannot be changed: {cluster.dir} was made with {name}={standing}, and its tasks are in "
                 "that log"
             )

@@ -117,7 +117,7 @@ def _add(program: typer.Typer, name: str, command: Any, **texts: Any) -> None:
 
 
 def _not_asked_for() -> None:
-    """Stands for a command in the list of all."""
+    """A placeholder for a command that is only listed, so that its module need not be imported."""
 
 
 def _help_text(command: Any) -> str:
@@ -134,7 +134,8 @@ def _asked(arguments: list[str]) -> str | None:
 
 
 def _refuse_other_bytes(arguments: list[str]) -> None:
-    """Paths may be any bytes, but all other arguments end in JSON."""
+    """Raises CliError for an argument that is not UTF-8, because arguments are sent as JSON. The path of an
+    existing file may have any bytes."""
     for before, each in pairwise(["", *arguments]):
         is_text = not any("\udc80" <= character <= "\udcff" for character in each)
         if not is_text and not os.path.lexists(each.rpartition("=")[2]):

@@ -69,10 +69,10 @@ def set_limits(
 
 
 def list_handlers(cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """The handlers, how nodes have classed them, and why."""
+    """List the handlers, how the nodes have classified them, and why."""
     api = connect(cluster)
     answer = api.get("/v1/handlers")
-    # Each node measures its own tasks, and the one that needed most may have run on another node.
+    # Each node measures its own tasks, and the task that needed the most memory may have run on another node.
     others = [row for _, each in api.ask_each("/v1/handlers") if each for row in each["handlers"]]
     for row in answer["handlers"]:
         sizes = [
@@ -123,7 +123,8 @@ def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption =
 
 
 def _note_if_unused(api: Api, name: str) -> None:
-    """Any name is a queue, so a mistyped one is not refused. But the queue that was meant is then unchanged."""
+    """Warns if nothing uses this queue. Every name is a valid queue, so the nodes accept a mistyped name, and the
+    queue that the user meant stays unchanged."""
     try:
         rows = api.get("/v1/queues", local=1)["queues"]
     except CliError:

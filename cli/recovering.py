@@ -102,7 +102,8 @@ def _how_to_grow(cluster: ClusterDirectory) -> str:
 
 
 def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms: int) -> str:
-    """The list of members is read-only here, so all nodes stay members, and Kubernetes starts them."""
+    """Prepares the recovery in a container, and returns the text for the user. The list of members is read-only
+    there, so all nodes stay members, and Kubernetes starts them."""
     node, home = cluster.config.node_id, cluster.config.data_dir
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     runs = is_held(cluster.node_lock(node))
@@ -130,8 +131,8 @@ def _in_container(cluster: ContainerDirectory, backup: Path | None, ran_until_ms
 
 
 def _refuse_unless_last(cluster: ContainerDirectory) -> None:
-    """Raises CliError unless this node has a ledger, and all others say that they have none. They keep their names,
-    so a node that is only away could come back with entries that this one lacks."""
+    """Raises CliError unless this node has a ledger, and all others say that they have none. The other nodes stay
+    members, so a node that is only unreachable could come back with entries that this node lacks."""
     node = cluster.config.node_id
     last = {name: _status(cluster, name).get("last_index") for name in cluster.peers}
     if (last.pop(node) or 0) <= 1:

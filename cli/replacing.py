@@ -1,11 +1,11 @@
-"""Gives the supervisor of a data directory the installed release, while its nodes go on.
+"""Replaces the supervisor of a data directory by one of the installed release, while its nodes keep running.
 
-A supervisor that is asked to stop lets its nodes drain. So we kill it, and start the next one as the former was
-started. That one adopts the nodes (node/cluster/supervisor.py). This needs no help of the former supervisor, and so
-it works with those of all releases.
+A supervisor that is asked to stop lets its nodes drain. So we kill it, and start a new one in the same way as the
+old one was started. The new supervisor adopts the nodes (node/cluster/supervisor.py). The old supervisor need not
+help, so this works with every release.
 
-A supervisor in the foreground belongs to a terminal, a container or a service manager. They would take its death
-for the end of the cluster, so it stays.
+A supervisor in the foreground belongs to a terminal, a container or a service manager. If it died, they would
+assume that the cluster has ended. So we do not replace it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ STAYS = (
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """How a supervisor was started. Nodes and handlers inherit all of it, and must not get this command's."""
+    """How a supervisor was started. Nodes and handlers inherit these values, so the new supervisor must get them
+    from the old one, and not from this command."""
 
     python: str
     flags: list[str]
@@ -50,7 +51,7 @@ class Launch:
 
 
 def replace_supervisor(cluster: ClusterDirectory, timeout_s: float, say: Callable[[str], None]) -> bool:
-    """Returns whether the supervisor was replaced. Otherwise it says why not.
+    """Returns whether the supervisor was replaced. If not, it gives the reason to ``say``.
 
     Raises CliError, and stops nothing, if the supervisor's Python has another build than this command."""
     pid = live_holder(cluster.supervisor_lock)

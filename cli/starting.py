@@ -32,7 +32,7 @@ POLL_S = 0.05
 ELSEWHERE_S = 15.0
 """How long commands wait for nodes of other machines. Those may be started much later."""
 DOWN_S = 2 * BACKOFF_S_MAX
-"""If a node is down for this long, its supervisor does not start it again."""
+"""If a node is down for this long, we conclude that its supervisor will not start it again."""
 SUPERVISOR_END_S = 3.0
 RETURN_S = 60.0
 """How long a restart waits for a node of another machine whose vote is needed."""
@@ -49,7 +49,7 @@ def node_rows(api: Api) -> list[dict[str, Any]]:
 
 def is_ready(rows: Iterable[dict[str, Any]], names: Container[str] | None = None) -> bool:
     """Whether a leader is elected, and every node that has an application takes work.
-    ``names``: only these nodes must; the others are on other machines."""
+    ``names``: only these nodes must take work; the others are on other machines."""
     rows = list(rows)
     awaited = [row for row in rows if names is None or row.get("node") in names]
     return any(row.get("role") == "leader" for row in rows) and all(map(_is_up, awaited))
@@ -61,13 +61,15 @@ def has_started(rows: Iterable[dict[str, Any]], names: Container[str]) -> bool:
 
 
 def _is_up(row: dict[str, Any]) -> bool:
-    """A node whose log is away has started, too. It takes work when the log is back."""
+    """Whether the node has started. That includes a node that cannot reach its task log: it takes work when the
+    log is back."""
     has_joined = row.get("session") and row.get("app") == ""
     return bool(row.get("takes_work") or has_joined or row.get("lacks") == "log")
 
 
 def _takes_part(row: dict[str, Any]) -> bool:
-    """A node that can start no worker still votes. A restart may be just what it needs."""
+    """Whether the node is up, or at least votes. A node that can start no worker still votes, and must not
+    prevent a restart, which may repair it."""
     return _is_up(row) or bool(row.get("session") and row.get("lacks"))
 
 
@@ -140,7 +142,7 @@ class SupervisorLog:
 
 
 def do_others_suffice(cluster: ClusterDirectory, hopeless: Container[str]) -> bool:
-    """Whether more than half of this machine's nodes are left without these ones, which cannot be started."""
+    """Whether more than half of this machine's nodes remain if the ``hopeless`` ones cannot be started."""
     ours = open_cluster(cluster.dir).staying
     return 2 * sum(node in hopeless for node in ours) < len(ours)
 
@@ -217,7 +219,7 @@ def report_running(cluster: ClusterDirectory, as_json: bool) -> None:
 
 
 def refuse_trouble(nodes: Collection[str], rows: list[dict[str, Any]]) -> None:
-    """Raises CliError if a node is not well. The cluster might lose its majority if these ones stopped."""
+    """Raises CliError if a node is not well. The cluster might lose its majority if ``nodes`` stopped then."""
     absent = [row for row in rows if not _takes_part(row)]
     if absent or not is_ready(rows, ()):
         raise CliError(f"{', '.join(nodes)} cannot be restarted while tasks run: {_lacking(absent)}")
@@ -247,7 +249,7 @@ class RestartWatch:
         for node, seen_s in self._seen_s.items():
             process = self._started.get(node)
             code = process.poll() if process is not None else None
-            if code is not None and code != EXIT_LOCKED:  # that one was started by the supervisor meanwhile
+            if code is not None and code != EXIT_LOCKED:  # locked: the supervisor has started the node
                 raise CliError(f"{node} ended with {code}. It said:\n{output_tail(self._cluster, node)}")
             if is_held(self._cluster.node_lock(node)):
                 self._seen_s[node] = time.monotonic()
@@ -347,7 +349,8 @@ def bring_down(cluster: ClusterDirectory, timeout_s: float) -> tuple[list[str], 
     for name in killed:
         signal_holder(held[name], signal.SIGKILL)
     while held := held_locks(cluster):
-        # A supervisor that stops ends with its nodes. If it is killed, a service manager starts it again.
+        # The supervisor ends by itself after its nodes, so give it time. If we killed it, a service manager would
+        # start it again.
         if time.monotonic() > deadline + SUPERVISOR_END_S:
             for name in sorted(held, key=lambda name: name != "supervisor"):
                 signal_holder(held[name], signal.SIGKILL)

@@ -247,7 +247,7 @@ def wait_idle(
 
 @contextmanager
 def progress(what: str, shown: bool = True) -> Iterator[Callable[[int, int | None], None]]:
-    """Lends a function that shows how many of how many are done, if standard error is a terminal."""
+    """Yields a function ``show(done, total)``, which draws a progress bar if standard error is a terminal."""
     if not (shown and sys.stderr.isatty()):
         yield lambda done, total: None
         return

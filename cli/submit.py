@@ -201,7 +201,7 @@ def _submit_all(
                 is_unknown = isinstance(refused, Unanswered) and refused.maybe
                 error = _unknown(refused, batch) if is_unknown else _in_place(refused, batch)
                 if ids:
-                    # Say which tasks were stored, so that the user can leave them out when he tries again.
+                    # Say which tasks were stored, so that the user can leave them out in the next attempt.
                     text = f"{error}; {len(ids)} tasks were stored before, the last is {ids[-1]}"
                     raise CliError(text, error.code, **error.details) from refused
                 raise error from refused

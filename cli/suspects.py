@@ -136,7 +136,7 @@ def check(
 def _ask_of(
     api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: str
 ) -> list[dict[str, Any]]:
-    """Posts these suspects with their fences, this many at once. Returns what came of each."""
+    """Posts these suspects with their fences, ``at_once`` in each request. Returns the outcome for each."""
     ids, outcomes = list(fences), []
     for at in range(0, len(ids), at_once):
         part = ids[at : at + at_once]

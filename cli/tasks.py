@@ -28,7 +28,7 @@ from oncekeeper.dedup.ids import parse_id
 
 RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until their leases have ended
 STOP_S = 10.0  # as in oncekeeper/connection/queries.py
-MANY = 1000  # tasks of one request, as a node takes them
+MANY = 1000  # the most tasks that a node accepts in one request
 MANY_S = 20.0
 
 task_app = Typer(no_args_is_help=True)
@@ -249,7 +249,8 @@ def list_tasks(
 
 
 def _past(name: str, text: str | None) -> str | None:
-    """Returns the time so long ago, or the time that the text names. One without a zone is this machine's."""
+    """Returns the time that the text names. A duration counts back from now. A time without a zone is in this
+    machine's zone."""
     from oncekeeper.message.envelope import time_text
 
     if text is None:

@@ -1,8 +1,9 @@
 """Decides when nodes of this machine may restart: if the cluster keeps its majority, and no other machine restarts.
 
-A command first announces its restart, by a lock in the node's directory, of which the node tells the others. Only
-then does it look at them. So of two commands at the same time, at least one sees the other. The one whose node has
-the higher name takes its announcement back, and tries again. If a command is killed, its lock ends with it.
+A command first announces its restart: it takes a lock in the node's directory, and the node reports that lock in
+its status. Only then does the command look at the other nodes. So if two commands run at the same time, at least
+one sees the other. The command whose node has the higher name releases its lock, and tries again. If a command is
+killed, the system releases its lock.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def restart_turn(
                     announced.enter_context(hold_lock(lock, f"a restart of {node}"))
                 is_announced = True
             rows, before = look(), others
-            # In the middle of its restart a node is down, and cannot tell of it.
+            # In the middle of its restart a node is down, and cannot report the restart.
             others = {
                 row["node"]
                 for row in rows

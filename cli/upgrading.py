@@ -1,4 +1,5 @@
-"""`cluster upgrade`: nodes change to the installed release one after the other. A person closes the way back."""
+"""`cluster upgrade`: nodes change to the installed release one after the other. The cluster can go back to the
+former release until a person runs the command with `--finish`."""
 
 from __future__ import annotations
 
@@ -47,9 +48,10 @@ def upgrade_nodes(
     check_restart(cluster)
     is_replaced = not finish and replace_supervisor(cluster, timeout_s, say)
     if finish or not is_held:
-        # Before any node starts with the new release. Otherwise new rules would apply after the last one.
-        # Not the ledger's present version: it may be about to rise to what all nodes know, and a node that is held
-        # below the ledger's version cannot start.
+        # Set the hold before any node starts with the new release. Otherwise new rules would apply as soon as the
+        # last node has restarted. Hold at the highest version that all nodes know, and not at the ledger's
+        # present version: that may be about to rise, and a node that is held below the ledger's version cannot
+        # start.
         known = min(row.get("ledger_version_known", 1) for row in rows)
         cluster = change_shared(cluster.dir, {HOLD: 0 if finish else known})
     nodes = list(cluster.here if finish else former)
