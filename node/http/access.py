@@ -36,7 +36,7 @@ class AccessAnswer(msgspec.Struct):
 async def get_access(node: NodeApi) -> AccessAnswer:
     """People and programs
 
-    Those that may use the cluster with a key of their own.
+    Lists everybody who has a personal access key.
     """
     is_fresh = await fresh(node)
     ledger, now_ms = node.ledger, wall_ms()

@@ -1,6 +1,6 @@
 """Deployed code: what runs where, and what the owner of a key lets the nodes run.
 
-Whoever asks, a node takes only code that a key in `deploy_keys` has signed.
+No matter who sends the request, a node accepts only code that a key in `deploy_keys` has signed.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class TrialBody(SignedBody):
     wheels: dict[str, bytes] = {}
     """By their SHA-256. Those that the nodes have may be left out."""
     source: Text = ""
-    """Nodes ask each other so: where the wheels are."""
+    """Only in requests between nodes: the node that has the wheels."""
 
 
 async def post_check(node: NodeApi, query: LocalQuery, body: TrialBody) -> CheckAnswer:

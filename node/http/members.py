@@ -1,4 +1,4 @@
-"""Who belongs to the cluster, and changes of that."""
+"""Lists the nodes of the cluster, adds and removes them, and changes their votes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class NewMember(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     http: Text
     wake: int
     replaces: Text = ""
-    """This node is removed when the new one has copied the ledger. The new one votes if this one does."""
+    """The node to remove when the new one has copied the ledger. The new node votes if the old one does."""
     votes: bool = True
     """false: it observes."""
 

@@ -117,10 +117,10 @@ async def post_answers(node: NodeApi, body: AnswersBody) -> AnswersAnswer:
     """Say how tasks ended
 
     `done`: it took effect. `failed`: it had no effect, and is tried again, after `again_ms` if that is not 0.
-    `refused`: it had no effect, and another try would not help. `doubt`: nobody knows. In the mode `check` they
-    say whether the task took effect before. `late` has the tasks whose time was over, or that another node gave
-    out. If such a task is in doubt, `done` and `failed` still decide it: its `outcome` is `ruled`. Asking again is
-    safe.
+    `refused`: it had no effect, and another try would not help. `doubt`: nobody knows. In the mode `check` these
+    answers say whether the task took effect before. `late` has the tasks whose time was over, or that another
+    node gave out. If such a task is in doubt, `done` and `failed` still decide it: its `outcome` is `ruled`.
+    Asking again is safe.
     """
     late = await take_answers(node, [_answer(row, at) for at, row in enumerate(body.answers)])
     return AnswersAnswer([LateRow(id_text(task_id), outcome) for task_id, outcome in late])
@@ -131,13 +131,14 @@ def _answer(row: EndedRow, at: int) -> PulledEnd:
     text = bytes(row.result)
     result = None if text in (b"", b"null") else msgspec.json.format(text, indent=-1)
     if result is not None and (note := _unfit(result)):
-        # The task has taken effect, so only its result is dropped, as that of any other handler.
+        # The task has taken effect, so drop only its result, as we do for any other handler.
         return PulledEnd(row.fence, task_id, row.ended, None, note)
     return PulledEnd(row.fence, task_id, row.ended, result, cut(row.error, ERROR_CHARS), row.again_ms)
 
 
 def _unfit(result: bytes) -> str:
-    """Returns why a result cannot be kept, or "". It is not decoded: that would take many times its bytes."""
+    """Returns why a result cannot be kept, or "". Does not decode the JSON, because the objects would need many
+    times more memory than the text."""
     if len(result) > RESULT_BYTES_MAX:
         return f"the result has {len(result)} bytes, the most is {RESULT_BYTES_MAX}"
     try:

@@ -1,4 +1,4 @@
-"""Lists, pauses and resumes queues, lists handlers, and lets partitions go on that wait for a person."""
+"""Lists, pauses and resumes queues, lists handlers, and resumes partitions that wait for a person."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def post_resume(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
 
 
 class LimitBody(ActBody, kw_only=True):
-    """What to change. Left out: it stays as it is. "none" removes a limit."""
+    """What to change. A field that is left out stays as it is. "none" removes a limit."""
 
     rate: Text | None = None
     concurrency: int | Text | None = None

@@ -38,7 +38,7 @@ WHO = web.RequestKey("who", str)
 """The person or program whose key came with the request; "" if it was another token."""
 BODY_BYTES_MAX = 64 * 1024 * 1024  # of one request, which may submit many tasks
 PLAIN_BYTES_MAX = 4 * 1024 * 1024  # of a request without tasks, results or code
-LOOK_BYTES = 256 * 1024  # a request is looked at while it is read: at this size, and whenever it has doubled
+LOOK_BYTES = 256 * 1024  # a body is checked while it arrives: at this size, and whenever it has doubled
 
 PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f\xad\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff]*$(?!\n)"
 """Refuses characters that would change what a terminal shows, for example those that turn the writing
@@ -91,8 +91,8 @@ class Route(NamedTuple):
     name: str
     handler: Handler
     may: str
-    """What a token must allow: one of these words (oncekeeper/connection/discovery.py). Empty: only the
-    cluster's."""
+    """The rights that allow this route; a token needs one of them (oncekeeper/connection/discovery.py). If it is
+    empty, only the role admin is allowed."""
     errors: tuple[int, ...] = ()
     accepts: tuple[Any, ...] = ()
     """The types of a body that the handler reads itself."""
@@ -124,7 +124,8 @@ class HandlerSignature:
 
 
 def _signed(given: S, who: str) -> S:
-    """Makes ``who`` the author, whatever the request says. "" for a token that belongs to nobody."""
+    """Makes ``who`` the author, whatever the request says. If ``who`` is "", the token belongs to no person or
+    program, and nothing changes."""
     return msgspec.structs.replace(given, by=who) if who and hasattr(given, "by") else given
 
 
@@ -191,7 +192,8 @@ def _read_special(kind: type, given: Any) -> Any:
 
 def _wrong(error: Exception, kind: type[msgspec.Struct], given: Mapping[str, str]) -> ApiError:
     field, text = explain(error, "body")
-    # "expected int, got str" says all about a body. In a query everything is text.
+    # For a body, "expected int, got str" is clear enough. In a query every value is text, so state the rule
+    # instead.
     broken = text.startswith(("expected", "invalid enum")) and (field in given or ", got" not in text)
     if broken and (rule := rules_of(kind).get(field)):
         text = rule + (f", not {quoted(given[field])}" if field in given else "")

@@ -1,7 +1,8 @@
 """The HTTP server of a node. It uses aiohttp and runs on the node's event loop.
 
-- A request must have the cluster's token, that of a role, or the key of a person or program. They are compared in
-  constant time. Who has a key of its own is the author of what it does, whatever the request says.
+- A request must have the cluster's token, that of a role, or the key of a person or program. The server compares
+  them in constant time. With a personal key, the key's owner is recorded as the author of a change, whatever the
+  request says.
 - Its Host header must name this node. Otherwise a web page could reach the node through a user's browser, after
   it has changed the address of its own name to loopback (DNS rebinding). For the same reason no answer has a CORS
   header.
@@ -108,7 +109,7 @@ class HttpServer:
         if self._listener is not None:
             self._listener.close()
         self._is_stopping = True
-        await self._rounds.finish(STOP_S)  # aiohttp takes the connections in the shortcut for idle
+        await self._rounds.finish(STOP_S)  # aiohttp would close the shortcut's connections as idle
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
@@ -147,7 +148,8 @@ class HttpServer:
         if (transport := request.transport) is not None and not transport.is_closing():
             cast(Shortcut, transport.get_protocol()).was_answered(is_proven=not is_stranger)
         if is_stranger:
-            # Only the number of connections without a token is limited. So each of them gets only one answer.
+            # The listener allows only a limited number of connections without a token. Close each after one
+            # answer, so that it frees its place.
             response.force_close()
         return response
 

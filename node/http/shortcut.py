@@ -1,11 +1,12 @@
 """A shortcut past aiohttp, for the small submits of our own client (oncekeeper/connection/api_client.py).
 
-aiohttp takes longer for such a request than the node needs for all the rest. So this protocol stands in front of
-it, and takes those requests that are byte for byte as our client writes them. They get the same checks and answers
-as any other request.
+For such a request, aiohttp costs more time than all the other work of the node. So this protocol gets the bytes
+before aiohttp, and takes those requests that are byte for byte as our client writes them. They get the same
+checks and answers as any other request.
 
-The shortcut must know where a request begins, and that aiohttp owes no answer. So it follows the other requests of
-our client, too. After the first bytes that it does not know, it leaves the connection to aiohttp for good.
+The shortcut must know where a request begins, and that aiohttp has no answer left to send. So it tracks the other
+requests of our client, too. After the first bytes that it does not know, it leaves the connection to aiohttp for
+good.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from aiohttp import web
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES
 
 OPEN_S = 10.0
-"""aiohttp gets a request at least so often. Otherwise it would take the connection for idle, and close it."""
+"""After this time, the next request goes to aiohttp again. Otherwise aiohttp would think that the connection is
+idle, and close it."""
 
 _HEAD = re.compile(
     rb"(?P<line>(?:GET|POST|PUT|DELETE) [!-~]+) HTTP/1\.1\r\n"
@@ -51,7 +53,7 @@ class ShortSubmit(NamedTuple):
 
 class Shortcut(asyncio.Protocol):
     """One connection. ``usual``: aiohttp's protocol for it. ``take`` returns False to leave a request to aiohttp.
-    Otherwise it must call ``answer`` later."""
+    If it returns True, it must call ``answer`` later."""
 
     def __init__(self, usual: asyncio.Protocol, take: Callable[[ShortSubmit], bool]) -> None:
         self.remote: str | None = None

@@ -42,7 +42,7 @@ NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft
 PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
 EXPLAINED_BYTES = 1 << 20  # a wrong text up to this length is parsed again, to name its mistake
-_LINE = re.compile(rb"\S[^\n]*")  # that is not empty
+_LINE = re.compile(rb"\S[^\n]*")  # a line that is not empty
 
 
 class IdsBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -200,8 +200,8 @@ def _mistake(text: bytes, content_type: str) -> str:
 
 
 def _check_count(content_type: str, raw: bytes) -> None:
-    """Raises ApiError if a request, or this beginning of one, has too many tasks. Keeps none of them: as objects,
-    short tasks need many times their bytes."""
+    """Raises ApiError if a request, or this beginning of one, has too many tasks. It only counts the tasks,
+    because short tasks need many times more memory as objects than as text."""
     if len(raw) <= 2 * TASKS_MAX:
         return
     if content_type == NDJSON:

@@ -1,7 +1,7 @@
 """Serves small submits in rounds, so that those of one round share a validation and a commit.
 
-A client mostly sends its next request when it has got an answer. So a round waits a moment for as many requests as
-were here at once during the last one. A lone client never waits.
+A client mostly sends its next request when it has got an answer. So a round waits a moment until it has as many
+requests as were open at the same time during the last round. A lone client never waits.
 """
 
 from __future__ import annotations
@@ -65,4 +65,4 @@ class SubmitRounds:
         try:
             await serve()
         finally:
-            self._here -= 1  # at once, because its client may be back before the round has ended
+            self._here -= 1  # at once: the client may send its next request before the round has ended
