@@ -61,11 +61,11 @@ class PeerAddress:
     http: Address
     wake: int  # UDP port on loopback; used only between processes of one machine
     joined: int = 0
-    """0: the cluster began with this node. Later ones have ascending numbers (raft/members.py)."""
+    """0: the cluster began with this node. Nodes that were added later have ascending numbers (raft/members.py)."""
     leaves: bool = False
-    """It has lost its vote for good, and is removed when it has ended its work."""
+    """The node has lost its vote for good, and is removed when it has finished its tasks."""
     observes: bool = False
-    """It works without a vote (raft/members.py)."""
+    """The node runs tasks, but has no vote (raft/members.py)."""
 
 
 def parse_int(name: str, value: object, low: int | None, high: int | None) -> int:

@@ -1,17 +1,17 @@
-"""Backs up a cluster while it runs, and makes a new data directory of a backup.
+"""Backs up a cluster while it runs, and makes a new data directory from a backup.
 
-A backup is what a power cut would leave, though its parts were copied one after the other:
+The parts are copied one after the other. Their order makes a backup as consistent as the files after a power cut:
 
-1. The task log first, so that its positions pass no task which the ledger in the backup does not know as ended.
+1. The task log first, so that the ledger in the backup knows the end of every task before the log's positions.
 2. Then the store of one replica that had caught up after step 1. At a restore all nodes get this store. If each had
    a copy of its own, made at another moment, some could have forgotten votes, and one term could have two leaders.
 3. Then the tasks that were appended to the log since step 1, because the ledger may know some of them.
 
 If the log is in a database or on a broker, only step 2 is left. The log has its own backups, and may be older or
-newer than the ledger in ours.
+newer than the ledger in our backup.
 
-A restored cluster begins a new life, as node/recovery/recovery.py explains. It has only the nodes of the machine on
-which the backup was made. If there were others, they join anew.
+A restored cluster begins a new generation, as node/recovery/recovery.py explains. It has only the nodes of the
+machine on which the backup was made. If there were others, they join anew.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ class Backup(msgspec.Struct, frozen=True):
     format: int
     cluster_id: str
     version: str
-    """Of Oncekeeper."""
+    """The version of Oncekeeper that made the backup."""
     made_ms: int
     last_entry: int
-    """Of the ledger."""
+    """The index of the ledger's last entry in the backup."""
     files: dict[str, tuple[int, str]]
     """Size and SHA-256 of each file."""
     log: str = ""
@@ -136,13 +136,13 @@ def _copy(cluster: ClusterDirectory, target: Path, caught_up: Callable[[], str],
         home = target / "nodes" / node
         home.mkdir(parents=True)
         shutil.copy2(cluster.node_dir(node) / "incarnation", home)
-        if isinstance(cluster, ContainerDirectory):  # its file names the container's volume
+        if isinstance(cluster, ContainerDirectory):  # its node.toml names the container's volume
             make_home(target, node, {}, is_new=False)
         else:
             shutil.copy2(cluster.config_path(node), home)
         copy_database(cluster.node_dir(node) / _HISTORY, home / _HISTORY)
         if (deployed := cluster.node_dir(node) / DEPLOYED).is_dir():
-            shutil.copytree(deployed, home / DEPLOYED, ignore=lambda *_: ["code"])  # it is unpacked again
+            shutil.copytree(deployed, home / DEPLOYED, ignore=lambda *_: ["code"])  # nodes unpack it again
     return last_entry
 
 
@@ -166,7 +166,7 @@ def verify(source: Path) -> Backup:
             f"{source}: is no complete backup: {MANIFEST} cannot be read: {error.strerror}"
         ) from error
     try:
-        # Look at the format first, because the rest may be otherwise in a newer one.
+        # Look at the format first, because a newer format may have other fields.
         written = msgspec.json.decode(text, type=_Written)
         if written.format != FORMAT:
             raise ClusterError(
@@ -203,7 +203,7 @@ def check_restore(source: Path, ran_until_ms: int = 0, host: str = "") -> Backup
 
 
 def restore(source: Path, directory: Path, ran_until_ms: int = 0, host: str = "") -> Backup:
-    """Makes a data directory of a backup. The nodes start with a new life of the cluster.
+    """Makes a data directory from a backup. The nodes then begin a new generation of the cluster.
 
     ``ran_until_ms``: when the nodes of the lost cluster ran last; 0: the log may know. ``host``: the address of
     this machine, if it is not that of the backup."""
@@ -214,7 +214,7 @@ def restore(source: Path, directory: Path, ran_until_ms: int = 0, host: str = ""
 
 
 def unpack(source: Path, made: Backup, directory: Path, ran_until_ms: int, host: str) -> None:
-    """Does ``restore`` after ``check_restore``."""
+    """Writes the data directory for ``restore``. Call ``check_restore`` first."""
     fresh = directory.with_name(f"{directory.name}.restoring")
     shutil.rmtree(fresh, ignore_errors=True)
     fresh.mkdir(parents=True, mode=0o700)
@@ -231,7 +231,7 @@ def unpack(source: Path, made: Backup, directory: Path, ran_until_ms: int, host:
     shutil.rmtree(store)
     RestoreNote(fresh).write(ran_until_ms or wall_ms(), is_exact=bool(ran_until_ms))
     os.sync()
-    # At once, because programs that submit must not open a log that is half there.
+    # Rename the directory in one step, because programs that submit must not open a half-copied log.
     fresh.replace(directory)
 
 

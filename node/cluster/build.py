@@ -1,4 +1,5 @@
-"""Tells builds of Oncekeeper apart. All commits between two releases have one version, so that is not enough."""
+"""Tells builds of Oncekeeper apart. The version number is not enough, because all commits between two releases
+have the same one."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ import oncekeeper
 NOT_OURS = frozenset({"__pycache__", "former", "node_modules"})
 """Folders that Python, setup.py and npm make. Without them a checkout and its wheel are the same build."""
 FORWARDS = b"# Moved."
-"""Begins each module that setup.py adds under a former name."""
+"""The first bytes of each module that setup.py adds under a former name."""
 
 
 def installed_build(package: Path = Path(oncekeeper.__file__).parent) -> str:
@@ -22,7 +23,7 @@ def installed_build(package: Path = Path(oncekeeper.__file__).parent) -> str:
     for folder, folders, files in os.walk(package, followlinks=True):
         folders[:] = sorted(set(folders) - NOT_OURS)
         for file in (Path(folder, name) for name in sorted(files) if name.endswith(".py")):
-            # An editor's lock is a link to nowhere.
+            # Skip broken links, which some editors use as lock files.
             if file.is_file() and not (source := file.read_bytes()).startswith(FORWARDS):
                 digest.update(b"%s %d\n%s" % (bytes(file.relative_to(package)), len(source), source))
     return digest.hexdigest()[:12]

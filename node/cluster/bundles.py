@@ -1,11 +1,11 @@
 """Deployed code: wheels that the owner of a key has signed, and where a node keeps them.
 
 A *deployment* says which wheels the cluster runs. Its number is signed with it, and each new one has a higher
-number. So the nodes need no vote: the deployment with the highest number counts, whoever tells of it, and an old
-one cannot be played back. To go back, the owner of the key signs a new deployment with the old wheels.
+number. So the nodes need no vote: the deployment with the highest number counts, no matter which node reports it,
+and nobody can replay an old one. To go back, the owner of the key signs a new deployment with the old wheels.
 
-The private key is on no node. ``deploy_keys`` has the public ones. What none of them has signed does not count, not
-even if a node has accepted it earlier.
+The private key is on no node. ``deploy_keys`` has the public ones. A node ignores a deployment that none of these
+keys has signed, even if it has accepted it earlier.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ if TYPE_CHECKING:
 DEPLOYED: Final = "deployed"
 """The folder in a node's directory."""
 FORMAT: Final = 1
-"""Of all files in that folder. It stands in the file ``format`` there."""
+"""The format of all files in that folder. The file ``format`` there has this number."""
 WHEELS_BYTES_MAX: Final = 40 * 1024 * 1024
-"""Of all wheels together. In base64 they must fit into a request and an answer."""
+"""The limit for all wheels together. In base64 they must fit into a request and an answer."""
 UNPACKED_BYTES_MAX: Final = 400 * 1024 * 1024
 FILES_MAX: Final = 20_000
 KEPT: Final = 10
-"""How many deployments a node keeps, for a way back."""
+"""How many deployments a node keeps, for `deploy --back`."""
 _PURPOSE: Final = b"oncekeeper deployment 1\n"
-"""Is signed, too, so that a signature for another purpose is no deployment."""
+"""A prefix of each signed text, so that a signature for another purpose cannot pass as a deployment."""
 
 
 class RefusedCode(ConfigError):
@@ -57,19 +57,20 @@ class WheelFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
-    """``wheels``: none is the application as it is installed on each machine."""
+    """Which code the cluster runs. Without ``wheels``, that is the application as it is installed on each
+    machine."""
 
     cluster_id: str
     number: int
     act: Literal["check", "run"]
-    """"check" only lets the nodes try the code. So a deployment that was given up never runs."""
+    """"check" only lets the nodes try the code. So code never runs if the command stops after the check."""
     wheels: tuple[WheelFile, ...]
     by: str
     at_ms: int
     back_to: int | None = None
-    """The number under which these wheels ran first, if this is a way back. 0: before the first deployment."""
+    """After `deploy --back`: the number under which these wheels ran first. 0 means the installed application."""
     awaited: tuple[str, ...] = ()
-    """Handlers that only newer code had, before a way back. Their tasks wait for a deployment that has them."""
+    """Handlers that `deploy --back` has removed. Their tasks wait for a deployment that has them."""
 
     @property
     def origin(self) -> int:
@@ -77,7 +78,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The highest one counts. Two people may use one number while the nodes cannot reach each other."""
+        """The deployment with the highest rank counts. The time breaks a tie: two people may use the same number
+        while the nodes cannot reach each other."""
         return self.number, self.at_ms
 
     @property
@@ -263,7 +265,7 @@ class BundleStore:
         return deployment
 
     def keep(self, signed: Signed, deployment: Deployment) -> None:
-        """Notes the newest deployment. Deletes wheels that only forgotten ones have."""
+        """Stores the newest deployment. Deletes the wheels that no kept deployment needs."""
         texts, deployments = [signed, *self.signed], [deployment, *self.deployments]
         if len(deployments) > KEPT:
             # The workers need the code that ran last until newer code has started, and that may fail many times.

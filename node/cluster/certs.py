@@ -33,7 +33,7 @@ from oncekeeper.raft.transport.tls import SCHEME, node_uri
 from oncekeeper.text.text_files import BadText
 
 DAYS: Final = 825
-"""How long a node's certificate is valid if a person has asked for it. People can renew it in time."""
+"""How long a node's certificate is valid if a person has asked for it, and so knows that it must be renewed."""
 DAYS_UNWATCHED: Final = 3650
 """How long an authority is valid, and the certificates that ``cluster up`` makes without being asked: nobody
 would think of renewing them."""

@@ -25,7 +25,7 @@ def _quotas(root: Path) -> Iterator[int]:
             top, files = root / "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
         else:
             continue
-        # A container may see its own cgroup at the top, although the name is that on the machine.
+        # A container may see its own cgroup at the top, although ``name`` is its path on the host.
         group = Path(name.lstrip("/"))
         for each in (group, *group.parents):
             words = " ".join(_text(top / each / file) for file in files).split()

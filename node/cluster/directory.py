@@ -82,12 +82,12 @@ class ClusterDirectory:
 
     @property
     def _on_loopback(self) -> tuple[str, ...]:
-        """``cluster up`` gives all its nodes 127.0.0.1. So they are not on another machine."""
+        """The nodes at 127.0.0.1, as ``cluster up`` makes them. They cannot be on another machine."""
         return tuple(node for node, peer in self.peers.items() if peer.raft.host == "127.0.0.1")
 
     @property
     def staying(self) -> tuple[str, ...]:
-        """The nodes of this machine that are not being removed. Those that are end by themselves, and stay down."""
+        """The nodes of this machine that are not being removed. A removed node stops by itself, and stays down."""
         return tuple(node for node in self.here if not self.peers[node].leaves)
 
     @property

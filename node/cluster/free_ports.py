@@ -26,7 +26,7 @@ def free_ports(count: int) -> list[int]:
     They are below the kernel's ephemeral range. The kernel gives ports of that range to outgoing connections, so
     a node that was stopped might find its port taken when it starts again.
 
-    This process gets each port only once, because whoever asked before may not listen there yet. Two processes
+    This process gets each port only once, because an earlier caller may not listen there yet. Two processes
     that look at the same moment may find the same port. ``ONCEKEEPER_PORTS`` gives each of them a range of its own.
     """
     low, high = port_range()

@@ -50,8 +50,8 @@ ANSWER_S_MAX: Final = 20.0
 _OUT_OF_TIME: Final = (9, 10)
 """OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 JOINED: Final = "joined"
-"""The folder with the public key of each node that has joined (``_is_new``). A machine that has joined itself has
-its own key there."""
+"""The folder with the public key of each node that has joined (``_is_new``). On a machine that came into the
+cluster by joining, the folder also has that machine's own key."""
 KAFKA_PROPERTIES: Final = "kafka.properties"
 KEYS: Final = "task-keys"
 """The keys that encrypt tasks, if the machine that invites has them in a file."""
@@ -205,9 +205,9 @@ class Invitations:
     def _is_new(self, node: str, key: str) -> bool:
         """Whether the node has never stored anything. Remembers the key of its first machine.
 
-        A machine that lost its disk has lost its key too, and comes with another one. It must not vote as if it had
-        forgotten nothing. Nor must a node that was added later vote before it has copied the ledger. And a machine
-        that has joined itself does not know which others had joined before."""
+        The answer is no in three cases. A machine that lost its disk comes with another key, and must not vote as
+        if it had forgotten nothing. A node that was added later must not vote before it has copied the ledger.
+        And if this machine came into the cluster by joining, it cannot know which nodes joined earlier."""
         folder = self._cluster.dir / JOINED
         was_added = self._cluster.peers[node].joined > 0
         is_unsure = any((folder / f"{ours}.pem").exists() for ours in self._cluster.here)

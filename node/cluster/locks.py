@@ -20,8 +20,8 @@ from oncekeeper.node.cluster.files import ClusterError
 RESTART_LOCK = "restart.lock"
 """In a node's directory. A command holds it while it restarts the node (cli/turns.py)."""
 LOOK_S_MAX = 1.0
-"""Processes that only ask whether a lock is held (``is_held``) keep others out for a moment. After this time,
-something else does."""
+"""How long to try for a lock. ``is_held`` takes the lock for a moment, so one failed try proves nothing. A lock
+that is still taken after this time has a real holder."""
 
 
 class Locked(ClusterError):
@@ -82,8 +82,8 @@ def _pid_in(path: Path) -> int:
 def signal_holder(path: Path, number: signal.Signals) -> bool:
     """Sends a signal to the process that holds the lock. Returns False if there is none.
 
-    First a descriptor pins the process, and only then do we check that this process has the lock file open. So the
-    signal cannot reach another process that was given the same pid in between.
+    We first open a pidfd, which always refers to the same process, and only then do we check that this process
+    has the lock file open. So the signal cannot reach another process that was given the same pid in between.
     """
     deadline = time.monotonic() + LOOK_S_MAX
     while not (pid := live_holder(path)) and is_held(path) and time.monotonic() < deadline:
@@ -92,7 +92,7 @@ def signal_holder(path: Path, number: signal.Signals) -> bool:
         return False
     try:
         if not IS_LINUX:
-            os.kill(pid, number)  # nothing can pin it
+            os.kill(pid, number)  # other systems have no pidfd
             return True
         pinned = open_process(pid)
     except ProcessLookupError:

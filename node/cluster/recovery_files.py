@@ -37,9 +37,9 @@ from oncekeeper.raft.storage.snapshot_store import SnapshotError
 from oncekeeper.raft.storage.store import StoreLost
 
 ANSWER_S: Final = 4.0
-"""How long nodes have to say that they work. Each looks at the log once a second."""
+"""How long nodes have to say that they work. Each node looks at the log once a second."""
 ANSWERS_SINCE: Final = 6
-"""From this version of the ledger on, all nodes are of a release that answers."""
+"""From this version of the ledger on, all nodes run a release that answers the question of ``_working_nodes``."""
 VOTES_ALONE: Final = "votes-alone"
 """A file in a container's volume: the other nodes have lost their volumes, and this one shall lead without them."""
 
@@ -58,13 +58,13 @@ def refuse_if_running(cluster: ClusterDirectory, others: Iterable[str]) -> None:
 
 def refuse_if_used(cluster: ClusterDirectory) -> None:
     """Raises ClusterError if nodes take tasks from the log, or if it cannot tell. A recovery would end them."""
-    # A backup has no keys of tasks, and we read none.
+    # Open the log without encryption keys: a backup does not have them, and we read no tasks.
     config = load_config(cluster.config_path(cluster.here[0]))
     place = replace(config.log_place, encryption_keys="", index_dir=None)
     try:
         nodes = _working_nodes(place)
     except LogMissing:
-        return  # it was lost, too, and is not there yet
+        return  # the log was lost, too, and has not been created again
     except (LogUnusable, Unsent, UnknownAppend) as error:
         first = "First bring it back, or an empty database or broker in its place"
         if plugin_of(place.url).is_of_one_machine:
@@ -82,8 +82,9 @@ def refuse_if_used(cluster: ClusterDirectory) -> None:
 
 
 def _working_nodes(place: LogAddress) -> list[str]:
-    """Asks the nodes through the log. The server's list of connections would also have machines that have vanished,
-    and none behind a pooler."""
+    """Returns addresses of nodes that still work with the log. Writes a question into the log, which such nodes
+    answer. The server's list of connections is less exact: it has machines that have vanished, and lacks those
+    behind a pooler."""
     with suppress(LogMissing), closing(open_place(place)) as log:
         store = generations_of(log)
         if store is not None and (record := store.generation()) is not None:
@@ -155,8 +156,8 @@ def from_survivors(cluster: ClusterDirectory, ran_until_ms: int, host: str) -> s
 
 
 def vote_alone_if_told(config: NodeConfig) -> None:
-    """A node calls it before it opens its store. In a container no command can change the store, because commands
-    run only while the node does."""
+    """Makes this node the only voter if the file VOTES_ALONE exists. The node calls this before it opens its
+    store. In a container no command can change the store, because commands run only while the node does."""
     if (told := config.data_dir / VOTES_ALONE).exists():
         members = members_of(config.peers)
         keep_only(config.data_dir / "raft", config.cluster_id, members, members, config.node_id)
@@ -172,7 +173,7 @@ def _last_entry(cluster: ClusterDirectory, node: str) -> tuple[int, int]:
 
 
 def put_store(store: Path | None, home: Path) -> None:
-    """Gives a node a copy of this store, or an empty one. Its own is kept beside it."""
+    """Gives a node a copy of this store, or an empty one. The node's old store is renamed and kept."""
     fresh = home / "raft.new"
     shutil.rmtree(fresh, ignore_errors=True)
     if store is None:

@@ -1,8 +1,8 @@
 """Renews the certificates of all nodes, and replaces their authority, on the machine that has ``ca.key``.
 
 A node of another machine gets one file, its *parcel*, with the authorities, its certificate and its key. So a
-node that shows the certificate of one step also trusts the authorities of that step. That is how the next step
-knows that it cuts no node off.
+node that shows the certificate of one step also trusts the authorities of that step. Before the next step, the
+command can therefore check that it cuts no node off.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The note in a cluster's directory that says: the whole cluster was put back from a copy.
 
-It is written when this is known, and removed when the cluster has recovered (node/recovery/recovery.py).
+The note is written as soon as the restore is known, and removed when the cluster has recovered
+(node/recovery/recovery.py).
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ class RestoreNote:
     def write(self, at_ms: int, *, is_exact: bool = False) -> None:
         """Writes the note. Tasks that were submitted after ``at_ms`` (epoch) do not come from the copy.
 
-        ``is_exact``: a person has named the time. Otherwise it has a plus sign, which release 0.1.0 ignores."""
+        ``is_exact``: a person has named the time. Otherwise the time is written with a plus sign, which release
+        0.1.0 ignores."""
         write_atomically(self._folder / NAME, f"{at_ms}\n" if is_exact else f"+{at_ms}\n")
 
     def at_ms(self) -> int:

@@ -56,14 +56,14 @@ def peers_of(members: Members) -> dict[str, PeerAddress]:
 
 class Roster(Mapping[str, PeerAddress]):
     def __init__(self, node: str, peers: Mapping[str, PeerAddress], index: int, keep: Keep) -> None:
-        """``index``: that of the Raft entry from which ``peers`` come. ``keep`` stores a new list for the next
+        """``index``: the index of the Raft entry from which ``peers`` come. ``keep`` stores a new list for the next
         start."""
         self._node = node
         self._index = index
         self._keep = keep
         self._peers: dict[str, PeerAddress] = {}
         self.http: dict[str, str] = {}
-        """The HTTP address of each other node. This object and the next one are changed in place."""
+        """The HTTP address of each other node. This dict and ``wake_ports`` are changed in place."""
         self.wake_ports: list[int] = []
         self.on_removed: Callable[[], None] = lambda: None
         """Called when this node has no place in the cluster any more. It may be called again."""
@@ -88,8 +88,8 @@ class Roster(Mapping[str, PeerAddress]):
 
     def follow(self, index: int, members: Members) -> None:
         """Takes on a list that is committed, unless a newer one is known."""
-        # Names are never used again. So this is also true of a list that the node reads while it replays its
-        # journal.
+        # Names are never used again. So a removal is final, even if the node reads it in an old list while it
+        # replays its journal.
         me = members.get(self._node)
         if self._node in members.removed or (me is not None and me.wish == LEAVE and not me.votes):
             self.on_removed()

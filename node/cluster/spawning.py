@@ -55,9 +55,10 @@ def node_command(cluster: ClusterDirectory, node: str, die_with: int = 0) -> lis
 def child_environment() -> dict[str, str]:
     """Returns our environment, with PYTHONPATH changed if a new interpreter would not find this package by itself.
 
-    That is so in a checkout that we found by our import path. An installed package needs nothing: site-packages in
-    PYTHONPATH would come before the standard library. Nor does a checkout that is installed as editable: its
-    folders ``node``, ``raft`` and ``tests`` would come before modules of the user's in site-packages.
+    That happens in a checkout that we found only through our import path. For an installed package we add
+    nothing, because site-packages in PYTHONPATH would come before the standard library. We also add nothing for
+    an editable install, because its folders ``node``, ``raft`` and ``tests`` would hide the user's modules in
+    site-packages.
     """
     root = str(Path(oncekeeper.__file__).resolve().parents[1])
     installed = map(os.path.realpath, [*site.getsitepackages(), site.getusersitepackages()])

@@ -39,7 +39,7 @@ BACKOFF_S_MAX = 5.0
 STEADY_S = 10.0  # a node that lived so long starts with the shortest backoff again
 LOCK_POLL_S = 0.2
 MEMBERS_LOOK_S = 0.5
-CONSOLE = "console"  # among the names of our children
+CONSOLE = "console"  # the console's name among our child processes
 END_POLL_S = 0.05
 REAP_S = 1.0
 SETTLE_S_MAX = 20.0
@@ -147,8 +147,8 @@ class Supervisor:
             rotate_own(self.cluster.dir / "supervisor.log")
 
     async def _noted(self, work: Coroutine[Any, Any, None]) -> None:
-        """Notes a failure of ours before the group cancels its other tasks. Otherwise they would kill their
-        nodes."""
+        """Runs ``work``, and sets ``_has_failed`` if it raises. The task group then cancels its other tasks, and
+        without that flag they would kill their nodes."""
         try:
             await work
         except Exception:
@@ -197,7 +197,7 @@ class Supervisor:
         drain, and what it says is only in its own log."""
         backoff_s = BACKOFF_S_MIN
         while not self._stopping.is_set():
-            if is_held(self.cluster.dir / CONSOLE_LOCK):  # a person runs one
+            if is_held(self.cluster.dir / CONSOLE_LOCK):  # a person runs a console already
                 await self._pause(BACKOFF_S_MAX)
                 continue
             began = time.monotonic()
@@ -217,7 +217,8 @@ class Supervisor:
             backoff_s = min(backoff_s * 2, BACKOFF_S_MAX)
 
     def _way_to_nodes(self) -> tuple[object, bytes]:
-        """Returns what the console learns only at its start: where the nodes are, and who signs for them."""
+        """Returns what the console learns only at its start: where the nodes are, and the authority that signs
+        their certificates."""
         try:
             return self.cluster.peers, CertFiles(self.cluster.certs_dir).authority.read_bytes()
         except OSError:
@@ -298,8 +299,9 @@ def drain_s(cluster: ClusterDirectory, node: str) -> float:
 class StopTime:
     """The time that a node gets from now on, to finish its tasks and stop.
 
-    By default that is long, so it ends early if the node hangs and no longer touches its lock file. Such a node has
-    lost its lease, and runs no tasks. A time that a person has set always counts in full."""
+    The default time is long, so we cut it short if the node hangs, which shows when it no longer touches its lock
+    file. Such a node has lost its lease, and runs no tasks. A time that a person has set always counts in
+    full."""
 
     def __init__(self, cluster: ClusterDirectory, node: str, seconds: float | None = None) -> None:
         self._lock = cluster.node_lock(node)
@@ -314,7 +316,7 @@ class StopTime:
 
     def is_over(self) -> bool:
         now = time.monotonic()
-        with contextlib.suppress(OSError):  # a file that is gone shows no life
+        with contextlib.suppress(OSError):  # a missing file counts as not touched
             if (touched_ns := self._lock.stat().st_mtime_ns) != self._touched_ns:
                 self._touched_ns, self._heard_s = touched_ns, now
         return now >= self._deadline or (self._needs_pulse and now - self._heard_s > SILENT_S_MAX)
@@ -324,7 +326,7 @@ class StopTime:
 
 
 def console_command(cluster: ClusterDirectory) -> list[str]:
-    """The console ends with the supervisor, so nobody has to adopt it."""
+    """Returns the command for a console that ends with this supervisor, so that no later one has to adopt it."""
     command = [sys.executable, "-P", "-m", "oncekeeper", "console", "--cluster", str(cluster.dir)]
     return [*command, "--supervisor", str(os.getpid())]
 
@@ -371,7 +373,7 @@ def start_supervisor(
 
 
 def _start_background(command: list[str], output: Path) -> subprocess.Popen[bytes]:
-    rotate(output)  # also for a process that fails at each start, before it can do so itself
+    rotate(output)  # a process that fails at each start never gets to rotate its own log
     return spawn(command, output)
 
 

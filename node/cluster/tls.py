@@ -1,8 +1,8 @@
 """Loads a node's certificates, and tries them out before the node listens anywhere.
 
 If the certificate has expired, belongs to another node or cluster, or does not match its key, the other nodes
-would refuse every connection. If it lacks the node's address, clients and commands would. So the node first makes a
-TLS handshake with itself, in memory. If that fails, it refuses to start and says why.
+would refuse every connection. If it lacks the node's address, clients and commands would refuse it. So the node
+first makes a TLS handshake with itself, in memory. If that fails, it refuses to start and says why.
 """
 
 from __future__ import annotations
@@ -144,7 +144,8 @@ def load_tls(config: NodeConfig) -> NodeTls | None:
 
 @contextmanager
 def clean_files(paths: tuple[Path, Path, Path]) -> Iterator[tuple[Path, Path, Path]]:
-    """Yields the authority, certificate and key as files that OpenSSL reads whole. Raises OSError and ConfigError.
+    """Yields the authority, certificate and key as clean PEM files, which OpenSSL can read. Raises OSError and
+    ConfigError.
 
     Python's ssl takes a key only from a file. So a file that is not clean gets a copy, which stays in memory."""
     with ExitStack() as copies:
