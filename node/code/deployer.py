@@ -1,7 +1,8 @@
 """Brings deployed code to this node: takes it from a person or another node, tries it, and changes the workers.
 
 The deployment with the highest number counts (node/cluster/bundles.py). A node hears of it from the node that a
-person asked. If it was down then, it learns it by asking the others. It takes part only if ``deploy_keys`` is set.
+person asked. If it was down then, it learns it by asking the others. A node accepts deployments only if
+``deploy_keys`` is set.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ LOOK_S: Final = 5.0
 ASK_MS: Final = 1_500
 FETCH_MS: Final = 30_000
 AGAIN_S: Final = 60.0
-"""How long code that could not be used here is not tried again."""
+"""How long the node waits before it tries code again that it could not use."""
 EXPECTED_S: Final = 60.0
 """How long after a check tasks of new handlers wait for the deployment."""
 NOTE: Final = "deployed code"
@@ -62,7 +63,7 @@ class Deployer:
     runs: Deployment | None = field(default=None, init=False)
     """The deployment whose code new workers run."""
     _tried: dict[str, Tried] = field(factory=dict, init=False)
-    """What came of the last code that was tried, by its directory."""
+    """The result of the last trial, by the directory of the code."""
     _expected: frozenset[str] = field(default=frozenset(), init=False)
     _expected_until_s: float = field(default=0.0, init=False)
     _failed: tuple[int, float] = field(default=(0, 0.0), init=False)
@@ -81,8 +82,8 @@ class Deployer:
         if first is None:
             return
         if self._store.have_run and first.number not in run_elsewhere:
-            # Begin with code that has worked here. If the newest cannot start, the node must not go down with it.
-            # ``follow`` tries it then.
+            # Begin with code that has worked here. The newest code may fail to start, and that must not stop the
+            # node. ``follow`` tries the newest code later.
             last = self._store.have_run[-1]
             first = next((each for each in self._store.deployments if each.number == last), first)
             if last == 0:
@@ -287,7 +288,7 @@ class Deployer:
         try:
             self._store.note_run(self.runs.number if self.runs else 0)
         except ClusterError as error:
-            # After a restart, the node begins with older code, and then changes to this.
+            # This does no harm: after a restart, the node begins with older code, and then changes to this code.
             _log.warning("%s", error)
 
     def _has_failed(self, deployment: Deployment) -> bool:

@@ -59,9 +59,9 @@ def try_code(app_ref: str, app_dir: str, code_dir: str) -> Tried:
 
 
 def main(app_ref: str, app_dir: str, code_dir: str) -> None:
-    signal.alarm(LIMIT_S + 5)  # the node kills this process before, unless it has died
+    signal.alarm(LIMIT_S + 5)  # in case the node has died, and cannot kill this process
     answer = os.dup(1)
-    os.dup2(2, 1)  # what the application prints is no answer
+    os.dup2(2, 1)  # keep the application's output out of our answer
     try:
         if missing := sorted(_missing(app_dir, code_dir)):
             tried = Tried(error=f"{'; '.join(missing)}. Install it on the nodes, or deploy its wheel, too")
