@@ -46,9 +46,9 @@ from oncekeeper.worker.causes import Cause
 _log = logging.getLogger("oncekeeper.records")
 
 FORMAT = 1
-"""Raise it only for changes that earlier releases cannot live with, because they refuse a file with a higher one.
-They can use a file with more columns and tables (``_ADDED``). So a cluster can go back to an earlier release."""
-PRUNED_BYTES = 32 << 20  # of the results that one call of ``prune`` deletes, but for the last
+"""Raise this number only for a change that would break earlier releases, because they refuse a file with a higher
+number. New columns and tables (``_ADDED``) do not break them, so a cluster can go back to an earlier release."""
+PRUNED_BYTES = 32 << 20  # one call of ``prune`` stops when it has deleted this many bytes of results
 RUN_MAX = 4096
 HOUR_MS = 3_600_000
 ROW_MAX = 2**63 - 1
@@ -78,7 +78,7 @@ CREATE TABLE events_runs (
 ) WITHOUT ROWID;
 CREATE TABLE events_keys (key BLOB, row INTEGER, PRIMARY KEY (key, row)) WITHOUT ROWID;
 """
-# Failures are counted by the hour when they are written. So nobody ever has to count the rows of attempts.
+# Failures are counted by the hour when they are written. So no query has to count rows of ``attempts``.
 _ADDED = """
 ALTER TABLE attempts ADD COLUMN cause TEXT NOT NULL DEFAULT '';
 CREATE INDEX attempts_by_cause ON attempts (cause, row) WHERE cause <> '';
@@ -101,7 +101,7 @@ _ATTEMPT = (
 )
 _LISTED = _ATTEMPT.replace("results", "NULL")  # no list shows them, and they may be large
 _IDS, _RESULTS, _CAUSED = map(_ATTEMPT.split(", ").index, ("ids", "results", "traceparent"))
-"""The places of the ids, and from where to where the columns are that may be large: results, error, trace."""
+"""The position of the column ``ids``, and the start and end of the large columns: results, error, trace."""
 _ENDINGS = {int(each): each for each in Ending}  # quicker than to call Ending
 _CAUSE = "(SELECT title FROM causes WHERE id = cause), (SELECT place FROM causes WHERE id = cause)"
 _EVENT = "row, idx, number, kind, ids, at_ms, fence, node, incarnation, what, by, reason"
@@ -113,7 +113,7 @@ SEALED_COLUMNS = (
     ("events", "reason"),
     ("causes", "title"),
 )
-"""PostgreSQL has them, too."""
+"""The encrypted columns. The tables in PostgreSQL have the same ones."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_ids = msgspec.msgpack.Decoder(Ids).decode
@@ -154,8 +154,8 @@ class HistoryFile:
         with suppress(OSError):
             path.chmod(0o600)  # a file of release 107214b7 may be readable for others
         try:
-            # Several threads of node/history/store.py use this connection, but never at the same time. The check of
-            # the sqlite3 module would refuse that, too.
+            # Several threads of node/history/store.py use this connection, but never at the same time. By
+            # default, the sqlite3 module would refuse even that.
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=10)
             self._prepare(path)
         except sqlite3.Error as error:
@@ -307,7 +307,8 @@ class HistoryFile:
                     f"SELECT row, ids, {time} < ? AND row <= ?, {size} FROM {table} ORDER BY row LIMIT {rows}",
                     limit,
                 ).fetchall()
-                # A few hundred large results may be the whole file, also those that somebody is waiting for.
+                # Limit the bytes, too. A few hundred large results may be the whole file, including new results
+                # that a caller still waits for.
                 before = accumulate((each[3] or 0 for each in found), initial=0)
                 some = found[: sum(size < PRUNED_BYTES for size in before)]
                 gone = [(row, _decode_ids(ids)) for row, ids, is_old, _ in some if is_old]
@@ -394,7 +395,8 @@ class HistoryFile:
         """Returns the next attempts and events of a life, with numbers above ``after``, and the last number.
 
         They are about as many as the limits allow; if there are none, the last number is ``after``. Raises
-        KeyMissing: a copy that only says so would stay for ever.
+        KeyMissing if a row cannot be decrypted yet. Otherwise PostgreSQL would keep the note about the missing
+        key for ever, instead of the text.
         """
         where = "WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"
         attempts: list[tuple[int, Attempt]] = []
@@ -475,7 +477,7 @@ def _where(wanted: TaskFilter) -> tuple[list[str], list[object]]:
         (endings, wanted.endings),
         ("queue = ?", [wanted.queue]),
         ("handler = ?", [wanted.handler]),
-        # SQLite uses a partial index only if its condition is said, too.
+        # SQLite uses a partial index only if the query repeats the index's condition.
         ("cause = ? AND cause <> ''", [wanted.cause]),
         ("ended_ms >= ?", [wanted.since_ms]),
         ("ended_ms < ?", [wanted.until_ms]),
@@ -533,7 +535,7 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> A
 
 
 def _lines(packed: bytes, at_ms: int, texts: SealedTexts) -> tuple[OutputLine, ...]:
-    """Returns a line that says so if the key is missing."""
+    """Decrypts and decodes the lines. If that is not possible, returns one line that says why."""
     try:
         return _decode_lines(texts.ring.open(packed))
     except (KeyMissing, InvalidTask) as error:

@@ -47,7 +47,7 @@ class Ending(IntEnum):
 
 
 GAVE_UP = (Ending.DEAD, Ending.DOUBT)
-"""Failures after which the task may be dead. One in doubt is, if evidence says that it failed."""
+"""Failures after which the task may be dead. A task in doubt becomes dead if the evidence says that it failed."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -197,13 +197,13 @@ class Page(msgspec.Struct, frozen=True):
     """Single tasks (each Attempt has one id), newest first. ``next`` is None on the last page."""
 
     attempts: tuple[Attempt, ...]
-    places: tuple[str, ...]  # parallel: a later page may start after any of them
+    places: tuple[str, ...]  # the place of each attempt; a later page may start after any of them
     next: str | None
 
 
 def page_of(rows: Iterable[tuple[str, Attempt]], limit: int, after: str | None) -> Page:
     """Makes a page of rows and their names. ``after`` is a place of an earlier page, in the first row or before it:
-    the name of its row, a point, and the position in the row's ids."""
+    the name of its row, a dot, and the position in the row's ids."""
     row_before, _, place = (after or "").rpartition(".")
     found: list[Attempt] = []
     places: list[str] = []

@@ -2,7 +2,7 @@
 
 A cluster has a schema of its own. The tables ``attempts`` and ``events`` have the rows of the nodes' files, but a
 row has only one run of ids, or only keys. Both tables are partitioned by week. ``lives`` says how far each file was
-copied. Rows and their mark are written in one transaction, so each row is copied exactly once
+copied. The rows and that mark are written in one transaction, so each row is copied exactly once
 (node/history/postgres_copy.py).
 """
 
@@ -56,14 +56,14 @@ T = TypeVar("T")
 
 FORMAT = 1
 CONNECT_S = 3
-AWAY_S = 3.0  # after a failure, readers are told so at once for this long, and do not wait for the server
+AWAY_S = 3.0  # for this long after a failure, reads fail at once, and do not wait for the server
 READ_MS = 5000
 ANSWER_S = 9.0  # a little more than connecting and reading may take
 WRITE_MS = 120_000
 LOCK_MS = 5000
 SILENT_S = 30.0
-"""A transaction is ended if its client says nothing for this long. It would hold up other nodes, and VACUUM in the
-whole database."""
+"""The server ends a transaction whose client is silent for this long. Such a transaction would hold up other
+nodes, and VACUUM in the whole database."""
 ERRORS_PAGE = 1000
 _READERS_MAX = 4
 _TOO_LONG = f"the search took longer than {READ_MS // 1000} s: name a handler, or a shorter time"
@@ -123,7 +123,8 @@ EVENT = {
 
 
 class HistoryConnection(psycopg.Connection[tuple[Any, ...]]):
-    """It leaves nothing in the session, because a pooler may give that to the user's application next."""
+    """A connection that leaves no state in its session, because a pooler may give the session to the user's
+    application next."""
 
     schema: str
     limit_ms: int  # for each statement
@@ -247,8 +248,8 @@ class HistoryDatabase:
     async def ask(self, call: Callable[..., T], *arguments: Any) -> T:
         """Calls a method of this object in a thread. Raises HistoryAway also if the server hangs.
 
-        A thread may then wait for the server for ever. So it is not one of asyncio.to_thread, which the node needs
-        for other work, and which must end before the node can end.
+        If the server hangs, the thread may wait for ever. So we start our own thread. The node needs the threads
+        of asyncio.to_thread for other work, and cannot end before they have ended.
         """
         until, why = self._away
         if time.monotonic() < until:
@@ -331,7 +332,8 @@ class HistoryDatabase:
             at_ms, row, _ = map(int, after.split("."))
             where.append("(ended_at, id) <= (%s, %s)")
             values += [_when(at_ms), row]
-        # The cursor's row may have no more tasks, and one row tells that more follow.
+        # Read two extra rows: the cursor's row may have no tasks left, and one more row shows whether another
+        # page follows.
         found = (
             self._look(where, values, limit + 2) if not by_error else self._read_all(where, values, wanted)
         )

@@ -51,7 +51,7 @@ def copy(
     with db.ours(), db.cursor() as cursor:
         # If the server crashes, rows and mark are lost together, and are copied again.
         cursor.execute("SET LOCAL synchronous_commit = off")
-        # In their order. Otherwise two nodes could wait for each other.
+        # Insert the causes in sorted order. Otherwise two nodes could deadlock.
         causes = sorted(
             {(a.cause.id, storable(a.cause.title), storable(a.cause.place)) for a in attempts if a.cause}
         )
@@ -171,7 +171,8 @@ def drop_partitions(db: HistoryConnection, before_ms: int) -> list[str]:
     last = f"{_monday(week_of(before_ms)):%Y%m%d}"
     with db.ours():
         old = sorted(name for name in _lock_partitions(db) if name.rpartition("_")[2] < last)
-        # Whoever reads or writes the history waits behind us, while we wait for those who read it now.
+        # Wait only briefly for the lock. While we wait for the current readers, all new readers and writers wait
+        # behind us.
         db.execute("SET LOCAL lock_timeout = 1000")
         for name in old:
             db.execute(f"DROP TABLE {name}".encode())
@@ -179,10 +180,11 @@ def drop_partitions(db: HistoryConnection, before_ms: int) -> list[str]:
 
 
 def analyze(db: HistoryConnection) -> None:
-    """Lets one node a day do what autovacuum does only for partitions. Otherwise the planner would know nothing of
-    the tables as a whole."""
+    """Runs ANALYZE on the partitioned tables, on one node a day. Autovacuum analyzes only the partitions, so
+    without this the planner would know nothing of the tables as a whole."""
     with db.ours():
-        # A publication of all tables refuses updates of a table without an identity. Release 0.1.0 gave it none.
+        # A publication of all tables refuses updates of a table without a replica identity, and release 0.1.0
+        # created ``about`` without one.
         if db.execute("SELECT FROM pg_class WHERE oid = 'about'::regclass AND relreplident = 'd'").rowcount:
             db.execute("SET LOCAL lock_timeout = 1000")  # readers wait behind us
             db.execute("ALTER TABLE about REPLICA IDENTITY FULL")

@@ -1,4 +1,4 @@
-"""Encrypts what is in the history of people's data: results, texts of errors, and reasons
+"""Encrypts the users' data in the history: results, texts of errors, and reasons
 (oncekeeper/encryption/keyring.py).
 
 An encrypted text is a text again, in base64 behind ``PREFIX``, because PostgreSQL's columns take nothing else.
@@ -17,7 +17,7 @@ PREFIX = "encrypted:"
 HEAD_CHARS = len(PREFIX) + 12
 """The first characters of an encrypted text, which name its key."""
 NO_RESULT = "its result cannot be decrypted"
-"""Begins the error of an attempt whose result is lost with its key."""
+"""The start of the error text for an attempt whose result cannot be read, because the key is lost."""
 
 
 def heads(texts: Iterable[str | bytes]) -> Iterator[bytes]:
@@ -51,12 +51,12 @@ class SealedTexts:
             sealed = b64decode(text[len(PREFIX) :], validate=True)
         except ValueError:
             sealed = b""
-        # Otherwise it is somebody's own text that begins like ours.
+        # If it is not sealed, it is a user's plain text that happens to begin with PREFIX.
         return self.ring.open(sealed).decode() if is_sealed(sealed) else text
 
     def show(self, text: str, waits: bool = False) -> str:
-        """Like ``open``. But if that is not possible, the returned text says so: one such row must not hide all
-        others. With ``waits``, raises KeyMissing as long as the key may still come."""
+        """Like ``open``. But if the text cannot be decrypted, returns a note that says why, because one such row
+        must not make a whole list fail. With ``waits``, raises KeyMissing as long as the key may still come."""
         try:
             return self.open(text)
         except KeyMissing as error:

@@ -130,7 +130,7 @@ class Shipper:
 
 
 def run(config: ShipperConfig, tell: Callable[[ShipperState], None], gone: threading.Event) -> None:
-    """Copies until the node is ``gone``, and once more then."""
+    """Copies until the node is ``gone``, and then one last time."""
     is_last = False
     while not is_last:
         try:

@@ -135,7 +135,7 @@ class HistoryStore:
             return self._added(row)
 
     def add_output(self, output: TaskOutput) -> None:
-        """Adds what a task has printed. While the file cannot be written, only so much of it is kept."""
+        """Adds what a task has printed. While the file cannot be written, at most OUTPUTS_MAX outputs are kept."""
         with self._lock:
             if len(self._outputs) < OUTPUTS_MAX:
                 self._outputs.append(output)
