@@ -1,7 +1,7 @@
 """Gives people and programs access to the cluster, each with a role and a key of its own, and takes it away.
 
-The ledger holds a digest of each key (raft/ledger/access.py). So every node knows a key at once, and forgets it at
-once. A key has 256 random bits. Nobody can guess it, so a quick digest is enough, and nobody chooses a password.
+The ledger holds a digest of each key (raft/ledger/access.py). So a new or removed key takes effect on all nodes
+at once. A key has 256 random bits. Unlike a password it cannot be guessed, so a fast hash is enough.
 """
 
 from __future__ import annotations

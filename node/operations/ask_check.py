@@ -1,10 +1,10 @@
 """Asks a handler's check again about tasks that wait for a person.
 
 A suspect is held for a person if its check could not tell for some minutes, for example because the database that
-it asks was down. When that is mended, the check may know, and then nobody has to find out by hand.
+it asks was down. When the database is back, the check may know the answer, and then nobody has to find out by hand.
 
-Any node can ask the check, because it only looks for the task's effect. What it says is ruled under the fence that
-the person saw. So it decides nothing if the task has run again since.
+Any node can ask the check, because it only looks for the task's effect. The answer becomes a ruling for the fence
+that the person saw. So the ruling has no effect if the task has run again since.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SAID = {Verdict.EXECUTED: "found its effect", Verdict.NOT_EXECUTED: "found no ef
 
 
 async def ask_check(node: NodeApi, fences: Mapping[TaskId, int], by: str) -> dict[TaskId, str]:
-    """Returns what came of each task, in words: "executed", "not executed", or why it is still in doubt.
+    """Returns the outcome for each task, in words: "executed", "not executed", or why it is still in doubt.
 
     ``fences``: for each suspect the fence that the list of suspects showed.
     """

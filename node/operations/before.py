@@ -58,7 +58,7 @@ def blocked_by(ledger: Ledger, batch: TaskBatch, forgotten: Container[TaskId]) -
 
 async def forgotten_letters(node: NodeApi, batches: Iterable[TaskBatch]) -> set[TaskId]:
     """Returns the dead letters that these tasks wait for, and that the ledger has forgotten. They block a task
-    whatever its ``if_fails`` is, because only the ledger lets it go on."""
+    whatever its ``if_fails`` is, because ``if_fails`` applies only to failures that the ledger knows."""
     awaited = dict.fromkeys(look_before(node.ledger, batch).awaited for batch in batches if batch.after)
     unknown = [each for each in awaited if each is not None and node.ledger.describe(each).state == "new"]
     found: set[TaskId] = set()

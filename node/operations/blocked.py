@@ -1,8 +1,9 @@
 """Finds the tasks that wait for a task which will not be executed: it is dead or cancelled, or nobody knows it.
 
-Tasks that wait for others are in the store of delayed tasks, where those that wait for the same one lie beside each
-other (``when_executed``). Each look goes on through these rows where the last one has ended, and reads one message
-for each awaited task. In a chain only the first task that waits is blocked: the others wait for a known one.
+Tasks that wait for others are in the store of delayed tasks, where the rows that wait for the same task are next
+to each other (``when_executed``). Each look continues where the last look stopped, and reads one message for each
+awaited task. In a chain only the first waiting task counts as blocked, because the others wait for a task that is
+itself still waiting.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from oncekeeper.raft.ledger.commands import Outcome
 
 ROWS = 4_096
 AWAITED = 500
-"""One look reads this many rows at most, which wait for this many tasks at most."""
+"""One look reads at most ROWS rows, and checks at most AWAITED awaited tasks."""
 KNOWN_MAX = 100_000
 SCANNED = 50_000
-"""Kafka finds a task by reading all that wait. So many may be read for each look, on average."""
+"""To find a task, Kafka reads all waiting tasks. On average, one look may read this many."""
 _END_MS = 2 * WHEN_RESUMED_MS
 
 

@@ -53,7 +53,7 @@ AT_ONCE = 50  # tasks to look up in the log at a time
 STOP_MS = 3000  # how long to wait for the end of a task that is stopped
 
 Refusals = dict[TaskId, ApiError]
-"""The tasks that an act did not change, and why."""
+"""The tasks that a request did not change, and why."""
 
 _TOO_LATE = {
     "running": "it is running, or about to, and can no longer be stopped",
@@ -275,7 +275,7 @@ async def retry_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str) -> 
 
 
 async def revive(node: LedgerAndLog, task_id: TaskId, by: str, timeout_ms: int = PROPOSE_MS) -> None:
-    """Does what ``retry`` does, but leaves it to the ledger's answer alone whether the task may run again."""
+    """Does what ``retry`` does, but does not check the task's state first: only the ledger's answer decides."""
     for error in (await _revive_all(node, [task_id], by, timeout_ms)).values():
         raise error
 

@@ -1,6 +1,7 @@
 """Adds nodes to the cluster, removes them, and gives and takes votes, while it runs.
 
-This only writes into the list of members what shall happen. The leader does it (node/leader/member_keeper.py).
+These functions only write the wish into the list of members. The leader carries it out
+(node/leader/member_keeper.py).
 """
 
 from __future__ import annotations
@@ -152,8 +153,8 @@ async def change_vote(node: NodeApi, name: str, *, votes: bool) -> Members:
 def _refuse_replacing(members: Members, name: str) -> None:
     """Raises ApiError if this node is being replaced, or replaces another one.
 
-    The new node was promised the vote that the old one had, or none. Otherwise an observer could take the place of
-    the only voter."""
+    Whether the new node will vote was copied from the old node when it was added. If a vote changed now, an
+    observer could take the place of the only voter."""
     for new in members.all:
         old = members.get(new.replaces)
         if old is not None and old.wish != LEAVE != new.wish and name in (new.name, old.name):
@@ -186,7 +187,8 @@ async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Member
 
     ``change`` may be called several times. It returns its argument if nothing is left to do."""
     if not node.keeps_members:
-        # A node that lost its data and knew only the first nodes could begin a second cluster with them.
+        # The stored list would stay old. A node that lost its data would then know only the original nodes, and
+        # could start a second cluster with them.
         raise ApiError(
             409,
             "the nodes of this cluster are fixed: cluster.json is missing or read-only, as in a container, so no "
@@ -213,7 +215,7 @@ async def _change(node: NodeApi, change: Callable[[Members], Members]) -> Member
 
 
 async def _propose(node: NodeApi, change: MembersChange) -> ApiError:
-    """Proposes a list. Returns the error that is true if the list is not in force then."""
+    """Proposes a list. Returns the error that the caller must raise if the list has not taken effect."""
     try:
         await node.change_members(change, PROPOSE_MS)
     except (Unavailable, OutcomeUnknown) as error:

@@ -87,7 +87,8 @@ def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
 
 
 def _without_number(batch: TaskBatch) -> TaskBatch:
-    """On Kafka the message has the due time of its row, also if that is no time (``has_no_time``)."""
+    """Clears a due time that is only a marker (``has_no_time``). On Kafka the message has the due time of its
+    row, even if that is such a marker."""
     return msgspec.structs.replace(batch, due_ms=0) if has_no_time(batch.due_ms) else batch
 
 

@@ -19,7 +19,7 @@ from oncekeeper.node.api import (
 from oncekeeper.node.cluster.bundles import Signed
 
 CHECK_MS: Final = 100_000
-"""The others fetch the wheels and import the application."""
+"""How long the other nodes may take to fetch the wheels and import the application."""
 RUN_MS: Final = 5_000
 
 

@@ -112,7 +112,7 @@ def _united(found: Iterable[LocalCauses], since_ms: int, hours: int) -> list[Cau
                 row = rows[cause.id] = CauseRow(
                     cause=cause.id, title=cause.title, place=cause.place or None, by_hour=[0] * hours
                 )
-            # The clocks of two nodes may differ, so an hour may lie outside.
+            # The clocks of two nodes may differ, so an hour may lie outside the range that was asked for.
             row.by_hour[min(max(0, (hour.hour_ms - since_ms) // HOUR_MS), hours - 1)] += hour.failed
             handlers.setdefault(cause.id, Counter())[hour.handler] += hour.failed
             first_ms, last_ms = spans.get(cause.id, (hour.first_ms, hour.last_ms))

@@ -14,8 +14,8 @@ async def await_version(node: LedgerAndLog, version: int, what: str, field: str 
     """Waits until the ledger has this version. After an upgrade the leader raises it, some seconds after the
     last node has the new release (node/leader/version_raiser.py).
 
-    Raises ApiError 409 at once if a node runs an older release. ``what`` needs the version, and ``field`` asked for
-    it.
+    Raises ApiError 409 at once if a node runs an older release. For that error, ``what`` names the feature that
+    needs the version, and ``field`` the request's field that asked for it.
     """
     looks = int(RAISED_S_MAX / LOOK_S)
     for _ in range(looks):

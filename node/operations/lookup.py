@@ -89,7 +89,8 @@ def true_due_ms(ledger: Ledger, task_id: TaskId, stored_ms: int) -> int:
 
 
 def is_dead_since(ledger: Ledger, task_id: TaskId, fence: int) -> bool:
-    """Whether the attempt with this fence made the task a dead letter. After a retry, a later one may have."""
+    """Whether the attempt with this fence made the task a dead letter. If the task was retried, a later attempt
+    may be the cause instead."""
     standing = ledger.describe(task_id)
     return standing.state == "dead" and standing.fence == fence
 
@@ -244,7 +245,7 @@ async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
         return None
     state = await _state_now(node, awaited)
     if state == "dead" and batch.if_fails in ("run", "cancel"):
-        state = "forgotten"  # the task would not wait for one that the ledger knows as dead
+        state = "forgotten"  # if the ledger still knew it as dead, `if_fails` would have ended the wait
     first = await _first_of_chain(node, awaited) if state == "waiting" else awaited
     spans = node.ledger.classify(batch.after)
     executed = sum(span.count for span in spans if span.outcome is Outcome.EXECUTED)

@@ -1,7 +1,7 @@
 """Gathers the metrics of this node, for Prometheus and for programs.
 
-Every node tells of itself. Numbers of the ledger are the same on all nodes: take their maximum. Numbers of
-partitions come from the partition's owner: add them up.
+Every node reports only its own metrics. Numbers of the ledger are the same on all nodes: take their maximum.
+Numbers of partitions come from the partition's owner: add them up.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from oncekeeper.node.telemetry.metrics import Found
 from oncekeeper.node.telemetry.stall import CAUSES
 
 ENDINGS = ("done", "retry", "dead", "doubt")
-"""These series exist from the start for each handler. Otherwise Prometheus would not see the first one as an
-increase."""
+"""These series exist from the start for each handler. Otherwise Prometheus would not count the first such attempt
+as an increase."""
 STATES = ("executed", "claimed", "suspect", "held", "dead", "cancelled", "retrying")
 HELD_LOOKED_AT = 1000
 
@@ -53,7 +53,7 @@ async def gather(node: NodeApi) -> Found:
 
 
 def _backlog(log: TaskLog, status: LocalStatus) -> Found:
-    """Returns what this node's partitions have. Runs in the log's thread."""
+    """Returns the counts of tasks in this node's partitions. Runs in the log's thread."""
     delays = delays_of(log)
     stored, paused = (delays.counts(), delays.paused_counts()) if delays is not None else ({}, {})
     ends = log.ends()

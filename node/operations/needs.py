@@ -13,7 +13,7 @@ from oncekeeper.node.telemetry.stall import OF_OUTBOX, WAY_OUT, Stall, told
 
 NAMES_MAX = 4
 CAUSE_HOURS = 7 * 24
-"""For how long back the nodes are asked for causes. Older dead letters are only counted."""
+"""How many hours back the nodes are asked for causes. Older dead letters are only counted."""
 LATE_MS = 600_000
 
 
@@ -94,20 +94,20 @@ class Need(msgspec.Struct, frozen=True):
 
 COUNTED = ("suspects", "cause", "dead")  # their titles have a number, which changes
 SPREAD = ("partition", "cause", "dead", "late", "note", "stuck", "outbox")
-"""Each node knows only a part of these."""
+"""For these kinds of needs, each node knows only a part."""
 _MEASURED = re.compile(r"\d+\.\d+")  # in a node's note, such as "9.3 GB are free"
 
 
 def name_of(need: Need) -> str:
-    """Returns what stays the same of a need while it lasts."""
+    """Returns a name for the need that stays the same as long as the need lasts."""
     if need.kind in COUNTED:
         return f"{need.kind} {need.search}"
     return f"{need.kind} {_MEASURED.sub('…', need.title) if need.kind == 'note' else need.title}"
 
 
 def can_be_gone(name: str, is_fresh: bool, do_all_answer: bool) -> bool:
-    """Whether a need with this name has gone if the nodes do not tell of it. Otherwise it may be that only a node
-    knows it that is away."""
+    """Whether we may conclude that this need is over when the nodes no longer report it. We may not if an
+    unreachable node could be the only one that knows it."""
     return is_fresh and (do_all_answer or name.partition(" ")[0] not in SPREAD)
 
 
@@ -129,7 +129,7 @@ COMMANDS = {
 _SKIPPABLE = re.compile(r"oncekeeper queue skip (\d+)")  # how a node's note ends if a partition waits
 _OF_LOG = re.compile(r"(the task log|delayed tasks) cannot be \w+: |Kafka: |the consumer group: ")
 _TELLS_OF = {"elsewhere": re.compile(r"tasks of .* wait: "), "log": re.compile("tasks wait: ")}
-"""A node tells of these causes at once, in a note."""
+"""A node reports these causes of stalls at once, in a note that matches the pattern."""
 
 
 def needs(
@@ -198,7 +198,7 @@ def needs(
 
 
 def _of_log(status: Status) -> Iterator[Need]:
-    """One entry for all nodes that cannot use the log, and for all that they cannot do."""
+    """Yields a single entry for all errors of the task log, on all nodes."""
     errors = {node.node: found for node in status.nodes if (found := list(filter(_OF_LOG.match, node.notes)))}
     if errors:
         first = next(iter(errors.values()))[0]
@@ -223,7 +223,7 @@ def _of_stuck(status: Status) -> Iterator[Need]:
 
 
 def _of_dead(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
-    """The first entry also tells of the tasks that wait for dead ones."""
+    """Yields the entries for dead tasks. The first entry also counts the tasks that wait for dead ones."""
     blocked = sum(stall.tasks for stall in status.stuck if stall.cause == "dead")
     entries = list(_by_error(status, causes))
     which = "Dead tasks of this or another cause" if len(entries) > 1 else "Dead tasks"
@@ -240,13 +240,15 @@ def _by_error(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
         if cause.dead:
             count = f"{cause.dead:,}+ tasks" if cause.dead_more else _tasks(cause.dead)
             title = f"{count} gave up: {cause.title}"
-            # If not all were looked at, the count must still grow with each further one.
+            # If not all dead tasks were examined, use the total, so that the count still grows with each new dead
+            # task.
             known = status.tasks.get("dead", 0) if cause.dead_more else cause.dead
-            # A crash is also the cause of lost attempts of its neighbours, whose tasks did not give up.
+            # Name only handlers with dead tasks. A crash also ends the attempts of other handlers in the same
+            # worker, but their tasks did not give up.
             handlers = _names(cause.dead_handlers or cause.handlers)
             yield Need("cause", title, handlers, known, cause.dead_since, cause.cause)
             others -= cause.dead
-    # Nodes that are away know the causes of some of them.
+    # Unreachable nodes may know the causes of some of the remaining dead tasks.
     is_partial = any(cause.dead_more for cause in causes) or bool(causes and status.unreachable)
     if others > 0 and not is_partial:
         more = "more " if others < status.tasks["dead"] else ""

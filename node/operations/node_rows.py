@@ -25,7 +25,7 @@ from oncekeeper.node.operations.disks import status_with_disks
 from oncekeeper.node.operations.texts import when
 
 BUILD = installed_build()
-"""That of this process. The files on disk change when the next release is installed."""
+"""The build that this process runs. The files on disk change when the next release is installed."""
 
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Finds out since when tasks wait that could run. Tells of this node's own partitions."""
+"""Finds out how long tasks that could run have been waiting, in this node's own partitions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BYTES_MAX = 1 << 20
 
 
 async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
-    """Returns for each queue when the oldest task could run that no node has begun: milliseconds of the epoch.
+    """Returns for each queue the time (epoch milliseconds) since which its oldest unstarted task could run.
 
     Queues without such tasks are left out. It reads the log, so the answer is kept for some seconds."""
     looked_ms, found = node.counts.oldest

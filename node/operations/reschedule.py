@@ -65,7 +65,7 @@ PROPOSE_MS = 5_000
 TELL_S = 14.0  # above a session's timeout
 TELL_PAUSE_S = 0.1
 ASK_PEER_MS = 1_500
-ANSWER_PEER_MS = 300  # this part of ASK_PEER_MS is for the way to the other node and back
+ANSWER_PEER_MS = 300  # this part of ASK_PEER_MS is for the network's round trip
 MAY_BE = "it may or may not be rescheduled; ask again, it is safe"
 
 
@@ -82,7 +82,7 @@ class NotDelayed(msgspec.Struct, frozen=True):
 
 
 class TooLate(msgspec.Struct, frozen=True):
-    """The task has started or ended, says the ledger."""
+    """The ledger says that the task has started or ended."""
 
     outcome: Outcome
 
@@ -215,8 +215,8 @@ class Rescheduler:
             await self._until_appended(task_id)
         known = await self._with_log(lambda log: _known(log, task_id, was_freed))
         if known.is_passed and self._ledger.describe(task_id).state == "new":
-            # The task may have ended while the log was read, and the ledger here may be behind. Wait until it is
-            # not: otherwise a task that has just run would be taken for one that the ledger has forgotten.
+            # The task may have ended while the log was read, and the ledger here may be behind. Wait until it has
+            # caught up. Otherwise a task that has just run would be taken for one that the ledger has forgotten.
             await self._barrier(PROPOSE_MS)
         if (refused := self._refused(task_id, known)) is not None:
             return refused
@@ -242,8 +242,9 @@ class Rescheduler:
         if not known.has_store:
             return NoStore()
         if known.is_delayed:
-            # A task that neither the log nor the store still has to give out has ended. If the ledger does not know
-            # it, the ledger has forgotten it: with a new time, a cancelled task would run.
+            # If the task is neither in the store nor ahead of the committed positions, it has ended. If the
+            # ledger does not know it, the ledger has forgotten it. We must refuse then, because with a new time a
+            # cancelled task would run.
             is_forgotten = known.is_passed and self._ledger.describe(task_id).state == "new"
             return NoSuchTask() if is_forgotten else None
         is_known = known.places or self._ledger.describe(task_id).state not in ("new", "unallocated")
@@ -275,7 +276,7 @@ class Rescheduler:
             raise OutcomeUnknown(f"it was moved, and not everybody knows: {error}") from error
         if isinstance(late, TooLate) and late.outcome is not Outcome.CANCELLED:
             # It started under our hold, so another reschedule of the same task has taken the hold back. Our new
-            # time stands already: "refused" would say that nothing was changed.
+            # time is already stored, so we must not answer "refused", which means that nothing was changed.
             return Overdue()
         return late or (Rescheduled() if waits_for_it else NotDelayed())
 
@@ -392,7 +393,8 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
         open_places = [place for place in copies if place.offset >= committed.get(place.partition, 0)]
         if not all(has_no_time(row.due_ms) for row in rows):
             return _Known(in_store=True, open_places=open_places)
-        # Its queue is paused. It waits for a time only if it was submitted for one, as it does in memory.
+        # Its queue is paused. The task counts as delayed only if it was submitted with a due time. The same rule
+        # holds for tasks in memory.
         found = delays.fetch(rows)
         kept = [Located(row.partition, row.offset, it.batch) for row, it in found if isinstance(it, Fetched)]
         return _Known(places=kept, open_places=open_places)
@@ -439,7 +441,7 @@ def _deferral(place: Located, due_ms: int) -> Deferral:
 
 
 def _in_queue(log: TaskLog, task_id: TaskId, rows: list[Delayed]) -> list[Located]:
-    """The copies that were appended to the task's queue. None if such a copy has run and waits for its retry."""
+    """The copies that were appended to the task's queue. Empty if such a copy has run and waits for its retry."""
     copies = [place for place in log.find(task_id) if place.batch.then == ENQUEUED]
     retries = any(
         row.partition == copy.partition and row.offset <= copy.offset < row.end

@@ -1,4 +1,4 @@
-"""Rules on suspects: a person says of tasks in doubt whether they took effect.
+"""Rules on suspects: a person says whether tasks in doubt took effect.
 
 A ruling names the fence of the lost claim that the person looked at. The task may have been ruled on by
 somebody else since, have run again, and be in doubt again. What was true of the first claim says nothing of the
@@ -94,7 +94,7 @@ async def rule(
     ``Rule``. Raises ApiError as ``propose_all`` does.
     """
     if verdict is Verdict.EXECUTED:
-        # First, because nobody would do it after a crash.
+        # Store the submitted tasks before the ruling. If we crashed after the ruling, nobody would store them.
         await _store_noted(node, fences, timeout_ms, now_ms or wall_ms())
     commands = rulings(fences, verdict, by, reason, gave_up, failed)
     answers = await propose_all(node, commands, "the ruling", timeout_ms)
@@ -112,8 +112,8 @@ async def _store_noted(
     submitted = await node.with_log(partial(_noted, fences=fences))
     if not submitted:
         return
-    # Only if the ledger will take the ruling. If the task may run again, its next attempt would find the mark that
-    # we store, and count as executed without having run.
+    # Store them only if the ledger will accept the ruling. If the task may run again, its next attempt would find
+    # the mark that we store, and count as executed without having run.
     await node.barrier(timeout_ms)
     open_ones = {
         task_id: batches for task_id, batches in submitted.items() if _is_open(node, task_id, fences[task_id])

@@ -7,7 +7,7 @@
     dead                        among the parked tasks; the ledger tells which are still dead
     cancelled                   in this node's record of the ledger's decisions
     executed, or no state       in the work histories of all nodes, or in PostgreSQL, newest first
-    any, with a cause           in the same, because only the histories know causes
+    any, with a cause           also in the histories, because only they know causes
 
 A page ends after a number of tasks looked at, not only after a number of tasks found. So a page may be short
 or empty and still have a ``next``. There are no more tasks only if ``next`` is null.
@@ -83,14 +83,15 @@ async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
             row.attempt = standing.attempt if standing.state == "dead" else None
             row.ended, row.error = when(task.at_ms), task.reason
             rows.append(row)
-    # Half, because the log counts the bytes of encrypted tasks, which are longer.
+    # Compare with half of PAGE_BYTES, because the log counts the bytes of encrypted tasks, which are longer.
     is_full = len(page) == wanted.limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2
     return rows, f"{page[-1][0]}.0" if is_full else None
 
 
 def _is_dead(state: str, task: ParkedTask) -> bool:
     """Whether a parked task is a dead letter. A revived task is not; it is parked until the leader has
-    appended it again. A task that the ledger does not know is one: the ledger forgets dead tasks."""
+    appended it again. A task that the ledger does not know is a dead letter, because the ledger forgets dead
+    tasks."""
     return state == "dead" or (state in ("new", "unallocated") and task.reason != BROUGHT_BACK)
 
 

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 
 PagePath = Callable[[str, bool], str]
-"""Returns the path at which another node serves its own page of this search: from a cursor on, and whether only of
-what is not in PostgreSQL yet."""
+"""Returns the path at which another node serves its own page of this search. The arguments are the cursor, and
+whether to search only the rows that are not in PostgreSQL yet."""
 
 
 def _filter(wanted: WantedTasks) -> TaskFilter:

@@ -94,7 +94,7 @@ async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
 
 
 async def _forgotten(node: NodeApi, wanted: WantedTasks, found: Iterable[Fetched]) -> set[TaskId]:
-    """Only the list of blocked tasks pays for this look into the log."""
+    """Returns ``forgotten_letters``, but only in a search for blocked tasks, because it must read the log."""
     return await forgotten_letters(node, (item.batch for item in found if wanted.state == "blocked"))
 
 

@@ -21,7 +21,8 @@ OVERDUE_S = 0.1  # if a call takes longer, the next one begins beside it
 
 class SharedCalls(Generic[Q, A]):
     """``call`` gets the questions of several requests, and returns an answer or an error for each. If it raises,
-    all of them get that error. ``company`` says after each call for how many requests the next one waits a moment.
+    all of them get that error. ``company`` is called after each call. It returns how many requests the next call
+    should briefly wait for.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Lets a partition go on whose log has deleted tasks before they were read."""
+"""Resumes a partition that has stopped because the log deleted its tasks before they were read."""
 
 from __future__ import annotations
 

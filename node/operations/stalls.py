@@ -1,19 +1,21 @@
 """Finds the tasks that will not move without a person. Each node looks at its own partitions, at intervals.
 
 The rule is the same for every cause, also for one that nobody has thought of: **tasks are stuck if they are due,
-have not moved for ``stall_ms``, and at no look in that time waited for something that ends by itself.** That is:
+have not moved for ``stall_ms``, and no look in that time found them waiting for something that ends by itself, or
+that a person has ordered.** These good reasons to wait are:
 
     a time              a delay, a retry, the window of a rate, the time that evidence may take
-    a task that runs    for its worker, its place under a limit, or its claim; and it has a time to run
-    a person's order    the queue is paused, or no node serves it; other entries tell of both
+    a task that runs    it has the worker, the place under a limit, or the claim; its time to run will end
+    a person's order    the queue is paused, or no node serves it; people are told of both separately
 
 So a backlog is not stuck, however long it is.
 
-Tasks that wait for the same are a *group*. The watch keeps one task of each group as its *witness*. The group has
-moved if the witness has left it. So the work of tasks costs nothing more, and a look goes once over the slices in
-memory. Of the tasks that are not in memory it reads the first ones, and only where the log has not moved.
+Tasks that wait for the same thing are a *group*. The watch keeps one task of each group as its *witness*. The
+group has moved if the witness has left it. So the watch adds no cost to running a task, and a look passes once
+over the slices in memory. Of the tasks that are not in memory, it reads only the first ones, and only where the
+log has not moved.
 
-Tasks that wait for other tasks are in blocked.py. The watch only reads: a mistake here runs and loses no task.
+Tasks that wait for other tasks are in blocked.py. The watch only reads: a bug here cannot run or lose a task.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ class StallWatch:
     stalls: tuple[Stall, ...] = field(default=(), init=False)
     """What the last look has found."""
     _standing: dict[Hashable, tuple[Hashable, int]] = field(factory=dict, init=False)
-    """For each group: its witness, and since when it is that."""
+    """For each group: its witness, and since when that task has been the witness."""
     _stuck_groups: dict[Hashable, Stall] = field(factory=dict, init=False)
     _attempts: Counter[_Line] = field(factory=Counter, init=False)
     _places: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
@@ -158,7 +160,7 @@ class StallWatch:
         yield from self._of_log(firsts, pieces)
 
     def _moved(self) -> set[_Line]:
-        """Returns the lines of which tasks have ended on this node since the last look."""
+        """Returns each pair of queue and handler that has had a task end on this node since the last look."""
         attempts = Counter[_Line]()
         for (queue, handler, _), count in self._counts.attempts.items():
             attempts[queue, handler] += count
@@ -216,8 +218,9 @@ class StallWatch:
         ]
 
     def _of_log(self, firsts: Sequence[TaskSlice], pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
-        """Tasks may stay in the log while others of their line wait in memory, or while the memory is full. Those
-        in memory are judged there."""
+        """Yields groups for tasks that stay in the log without a good reason. They may stay while tasks of the
+        same queue and handler wait in memory, or while the memory is full. ``_of_tasks`` judges the tasks in
+        memory."""
         if not firsts:
             return
         ledger = self._node.ledger
@@ -238,11 +241,12 @@ class StallWatch:
 
 
 _AT_ONCE = frozenset({"cancelled", "dead", "refused"})
-"""Time changes nothing about these causes."""
+"""These causes are reported at once, because waiting cannot end them."""
 
 
 def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
-    """Returns the group of tasks in memory. A node that asks for a claim again and again has not got further."""
+    """Returns the name of the group for tasks in memory. CLAIMING counts as READY, because a node that asks for a
+    claim again and again makes no progress."""
     return (
         piece.batch.queue,
         piece.batch.handler,

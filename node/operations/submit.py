@@ -107,7 +107,8 @@ async def submit(
 
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
-    """Whether the other steps of ``submit`` would find nothing, and add nothing. Clients mostly send such tasks."""
+    """Whether ``submit`` may skip its other steps, because they would find no error and change nothing. Clients
+    mostly send such tasks."""
     if not isinstance(message.id, int) or message.after or not message.submitted_ms:
         return False
     return node.ledger.describe(message.id).state == "new"
@@ -232,7 +233,7 @@ def _missing(log: TaskLog, ids: list[TaskId]) -> TaskId | None:
 
 
 async def _with_ids(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message]) -> list[Message]:
-    """Gives neighbouring ids to the tasks that have none, so that they are stored as runs; and the present time."""
+    """Fills in missing ids and submit times. The new ids are consecutive, so that they are stored as runs."""
     missing = sum(message.id is None for message in messages)
     next_id = await blocks.take(node, missing) if missing else 0
     now_ms = wall_ms()

@@ -49,7 +49,7 @@ async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:
     recent = node.printed(task)
     outputs = await asyncio.to_thread(node.records.outputs, task)
     kept = {output.fence for output in outputs}
-    outputs += [output for output in recent if output.fence not in kept]  # the others were kept meanwhile
+    outputs += [output for output in recent if output.fence not in kept]  # the rest is in the history
     found: dict[int, AttemptLogs] = {}
     for output in outputs:
         empty = AttemptLogs(output.attempt, output.fence, node.identity.node, [])

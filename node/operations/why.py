@@ -66,7 +66,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     parked_reason: str = ""
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()
-    now: tuple[str, ...] = ()  # a sentence of each node that has the task in hand
+    now: tuple[str, ...] = ()  # a sentence from each node that has the task in memory
     unreachable: tuple[str, ...] = ()  # nodes whose history is missing here
     on_doubt: str = ""  # the handler's policy, where it is known
     is_pulled: bool = False  # programs fetch the tasks of its handler
@@ -76,8 +76,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     limit: str = ""  # a sentence about the limits that let no such task start now
     # The entries that the ledger's latest recovery wrote: the index before the first, and that of the last.
     recovery: tuple[int, int] = (0, 0)
-    stale: bool = False  # the ledger could not be asked for its latest
-    progress: TaskProgress | None = None  # what the running task has told
+    stale: bool = False  # the ledger may be out of date
+    progress: TaskProgress | None = None  # what the running task has reported
 
 
 _SUSPECTED = {
