@@ -158,7 +158,8 @@ gauge     workers_busy                              worker processes that have t
 
 Value = int | float | Histogram
 Found = Mapping[str, Value | Mapping[Any, Value]]
-"""The values by name. Of a metric with labels, the values by label, or by a tuple of labels."""
+"""The values by the name of their metric. A metric with labels has a mapping from a label, or a tuple of labels,
+to a value."""
 
 
 def prometheus_text(found: Found) -> str:

@@ -1,4 +1,4 @@
-"""What people are told of tasks that will not move without them (node/operations/stalls.py finds them)."""
+"""The texts about stuck tasks, which will not move until a person acts (node/operations/stalls.py finds them)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ class Stall(msgspec.Struct, frozen=True):
     cause: str  # one of CAUSES
     tasks: int  # a lower bound; 0: not known
     handlers: tuple[str, ...] = ()
-    queues: tuple[str, ...] = ()  # in which they could start
+    queues: tuple[str, ...] = ()  # the queues in which they could start
     task: str = ""  # the id of one of them
     detail: str = ""
-    for_ms: int = 0  # since when a node sees them
+    for_ms: int = 0  # for how long a node has seen them stuck
 
 
 class Advice(NamedTuple):
@@ -68,7 +68,8 @@ CAUSES: Final = {
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"
 """What a person can do if no task moves, because there is no majority."""
 OF_OUTBOX: Final = frozenset({"outbox", "stray", "refused"})
-"""All nodes see the same rows. Of other causes, each node sees the tasks of its own partitions."""
+"""The causes in the outbox, whose rows all nodes see alike. For other causes, each node sees the tasks of its own
+partitions."""
 
 
 def by_cause(stalls: Iterable[Stall]) -> list[Stall]:

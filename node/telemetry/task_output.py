@@ -1,8 +1,8 @@
 """What running and recent tasks have printed and logged, for people who look at one task.
 
 The lines of each attempt are kept in memory: the first ones, which often say what it is about, and the last ones,
-which say how it ended. If the attempt fails, is killed or is lost, they go into the history. Those of others are
-forgotten when newer ones need the room.
+which say how it ended. If the attempt fails, is killed or is lost, they go into the history. The lines of other
+attempts are forgotten when newer ones need the room.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class TaskOutputs:
             lines = self._lines[name] = _Lines(line.attempt)
         self._lines.move_to_end(name)
         new = OutputLine(at_ms, line.level, line.text, line.logger, line.exception)
-        if lines.is_kept:  # a last word, which came after the report of how the task ended
+        if lines.is_kept:  # this line came after the report of how the task ended
             self._keep(TaskOutput(*name, line.attempt, at_ms, (new,)))
             return
         before = lines.first_bytes + lines.last_bytes
