@@ -1,13 +1,13 @@
-"""Runs a function in a forked child process, which may be killed. The parent gets the notes that the child wrote
-before.
+"""Runs a function in a forked child process, which may be killed. The test gets all notes that the child wrote
+before it ended.
 
 The child has the handler, the patches and the fixtures of the test. But it must not use connections that the test
 has open, because two processes would then use the same connection. SQLAlchemy engines get new pools in the child.
 The handler must open all other connections itself.
 
-The child's parent is not the test but another process, the *guardian*. It kills all processes that the child
-started, and waits until they have ended. Otherwise they could take effect after the effects were counted, and every
-check would seem to lie.
+The child's parent is not the test but another process, the *guardian*. The guardian kills all processes that the
+child started, and waits until they have ended. Otherwise they could take effect after the effects were counted, and
+every check would seem to lie.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Notes:
     """Notes from the child to its parent. They remain when the child is killed."""
 
     def __init__(self) -> None:
-        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed by its owner, in two processes
+        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - two processes use it; close() closes it
 
     def add(self, note: object) -> None:
         self._file.write(msgspec.json.encode(note) + b"\n")
@@ -132,7 +132,8 @@ def _guard(work: Callable[[Notes], None], notes: Notes, timeout_s: float) -> int
 
 
 def _guard_by_looking(work: Callable[[Notes], None], notes: Notes, timeout_s: float) -> int | None:
-    """Where no process can adopt orphans, the child's programs are known by their group or their environment."""
+    """Does what ``_guard`` does, on systems where a process cannot adopt orphans. Finds the processes that the
+    child started by their process group, or by a variable in their environment."""
     mark, deadline = os.urandom(8).hex(), time.monotonic() + timeout_s
     pid = os.fork()
     if pid == 0:
@@ -155,8 +156,8 @@ def _guard_by_looking(work: Callable[[Notes], None], notes: Notes, timeout_s: fl
 
 
 def _bury_all(child: int) -> int:
-    """Kills the child and all processes that it started. Those become our children when the child ends. Returns the
-    child's exit status."""
+    """Kills the child and all processes that it started. When the child ends, these processes become our children.
+    Returns the child's exit status."""
     os.kill(child, signal.SIGKILL)
     _, status = os.waitpid(child, 0)
     with contextlib.suppress(ChildProcessError):  # raised when no child is left

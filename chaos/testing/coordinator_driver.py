@@ -1,7 +1,8 @@
 """Performs a coordinator's effects at once, on a log and a ledger in memory. In a real node,
 node/effects/performer.py does that.
 
-Only proposals and work wait, until the caller lets them go on. So the caller decides in which order things happen.
+Only proposals and dispatched work are not performed at once: they wait until the caller asks for them. So the
+caller decides in which order things happen.
 """
 
 from __future__ import annotations

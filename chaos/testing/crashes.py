@@ -66,8 +66,8 @@ class Crashes:
 
 
 def _line(function: Callable[..., Any], at: str | int) -> int:
-    """Returns the number of the line that ``at`` means. Raises ValueError, with the handler's lines, if there is
-    none."""
+    """Returns the number of the line that ``at`` means. Raises ValueError unless ``at`` means exactly one line of
+    the handler."""
     source, first = inspect.getsourcelines(function)
     if isinstance(at, int):
         if not first <= at < first + len(source):

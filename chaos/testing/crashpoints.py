@@ -6,8 +6,8 @@ of the user measures. If the check says False, the handler runs again, as in a c
 must be there once.
 
 First the handler is killed at each line. If the results at two neighbouring lines differ, the effect or the check's
-answer changed somewhere in between. If the check ever lies, then near this change. So the places in between are
-halved until the exact place is found.
+answer changed somewhere in between. A check is most likely to lie near such a change. So a binary search among the
+places in between finds the exact place of the change.
 
 The check lies if it says True without an effect (the task would be lost), or False with an effect (the task would
 take effect twice). None is not a lie: the cluster asks again, and then a person.
@@ -162,8 +162,8 @@ class _Walked:
     # --- one crash --------------------------------------------------------------------------------------------
 
     def _whole_run(self) -> tuple[list[Place], list[str]]:
-        """Runs the handler once without a crash. Returns the places of this run, and the libraries whose lines are
-        not among them.
+        """Runs the handler once without a crash. Returns the places of this run, and the libraries that ran but
+        whose lines are not places.
 
         This run also shows how the complete effect looks.
         """
@@ -301,7 +301,7 @@ class _Walked:
                 work(told.append)
             except Abort:
                 return ChildEnd(told, killed=True)
-            except (Exception, SystemExit) as error:  # noqa: BLE001 - told as a child tells it
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - returned like a child's error
                 return ChildEnd(told, f"{type(error).__name__}: {error}")
             return ChildEnd(told)
 

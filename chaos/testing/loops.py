@@ -45,19 +45,19 @@ def beside_the_loop(work: Callable[[], T]) -> T:
 
 
 class HandlerLoop:
-    """The one event loop of all async handlers, checks and hooks, as in a worker. It runs only while one of them
-    does."""
+    """The one event loop of all async handlers, checks and hooks, as in a worker. The loop runs only while one of
+    them is running."""
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._others: set[asyncio.Task[Any]] = set()  # those that the loop had before
-        self._earlier: set[asyncio.Task[Any]] = set()  # those that it had before the last handler
+        self._others: set[asyncio.Task[Any]] = set()  # the loop's tasks from before we used it
+        self._earlier: set[asyncio.Task[Any]] = set()  # its tasks from before the last handler
         self._is_own = False
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is None or self._loop.is_closed():
-            found = loop_of_thread()  # the application may have taken it at its import
+            found = loop_of_thread()  # the application may have got this loop when it was imported
             self._loop, self._is_own = found or asyncio.new_event_loop(), found is None
             self._others = asyncio.all_tasks(self._loop)
         return self._loop
@@ -84,7 +84,8 @@ class HandlerLoop:
             self.run(asyncio.wait(left))
 
     def close(self) -> None:
-        """Cancels the asyncio tasks that handlers have left behind, which would end with their worker."""
+        """Cancels the asyncio tasks that handlers have left behind. In a real cluster they end with their
+        worker."""
         if self._loop is None or self._loop.is_closed():
             return
         self._cancel(self._others)
@@ -98,8 +99,8 @@ class HandlerLoop:
 def call_as_a_worker(
     task: CurrentTask, calls: Calls, arguments: Any, walk: Walk | None = None, loop: HandlerLoop | None = None
 ) -> object:
-    """Runs the handler, and returns its result. ``walk`` sees the places of the run. Without ``loop``, an async
-    handler gets a new one."""
+    """Runs the handler, and returns its result. ``walk`` traces the run. Without ``loop``, an async handler gets a
+    new event loop."""
     calls = with_own_app_context(calls)
     run = walk.run if walk is not None else _just_call
     if not calls.info.is_async:

@@ -80,7 +80,7 @@ class InMemoryClient(Client):
     def why(self, task_id: TaskId) -> dict[str, Any]:
         return self.task(task_id) | {"story": story(facts_of(self._world, task_id))}
 
-    def cancel(self, task_id: TaskId, running: bool = False) -> str:  # tasks run in a moment here
+    def cancel(self, task_id: TaskId, running: bool = False) -> str:  # no task stays running here
         cancel(self._world, task_id)
         return self._state(task_id)
 

@@ -42,12 +42,12 @@ R = TypeVar("R")
 
 PARTITIONS = 12
 IDLE_MS_MAX = 60 * 86_400_000
-# the most in one call; otherwise a handler that always submits itself again would hang the test
+# The most steps in one call of run(). Without a limit, a handler that always submits itself would hang the test.
 STEPS_MAX = 1_000_000
 
 
 class InMemoryCluster:
-    """A cluster of ``nodes`` nodes, which are named n1, n2, ... and all run.
+    """A cluster of ``nodes`` running nodes, which are named n1, n2, ...
 
     Use it as a context manager. Inside of it, all applications submit their tasks to this cluster. Afterwards they
     have their own clients again.
@@ -168,7 +168,8 @@ class InMemoryCluster:
             self._running = False
 
     def _take_outbox(self, app: App) -> int:
-        """Submits what was committed with ``submit_in``, as the workers of real nodes do. Returns how many."""
+        """Submits what was committed with ``submit_in``, as the workers of real nodes do. Returns the number of
+        tasks."""
         count = 0
         if app.outbox is not None:
             app.outbox.create()
@@ -180,7 +181,8 @@ class InMemoryCluster:
         """Moves the clock forwards until nothing can happen any more: retries run, and sessions of dead nodes
         lapse.
 
-        Schedules fire during that time, but it does not wait for their later times, because that would never end.
+        Schedules fire during that time. But the clock does not move on just for a schedule, because the call would
+        then never end.
         """
         self._run_until(lambda: False, self.now_ms + IDLE_MS_MAX)
 
@@ -230,7 +232,8 @@ class InMemoryCluster:
 
     def _pass_time(self, until_ms: int) -> None:
         while self.now_ms < until_ms:
-            # The ledger measures by the steps of its clock how many tasks start within a time.
+            # Take small steps while limits are in use: the ledger measures rates of starts by the steps of its
+            # clock.
             step_max_ms = 1_000 if self._world.ledger.limits.usage else STEP_MS_MAX
             step_ms = min(step_max_ms, until_ms - self.now_ms)
             self._world.now_ms += step_ms
@@ -302,11 +305,11 @@ class InMemoryCluster:
         return story(self.describe(task))
 
     def dead_letters(self) -> dict[str, str]:
-        """Returns the dead letters by id, each with its reason."""
+        """Returns the id and the reason of each dead letter."""
         return self._parked("dead")
 
     def suspects(self) -> dict[str, str]:
-        """Returns the suspects that wait for a person by id, each with its reason."""
+        """Returns the id and the reason of each suspect that waits for a person."""
         return self._parked("suspect")
 
     def _parked(self, kind: str) -> dict[str, str]:

@@ -25,7 +25,8 @@ from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 SESSION_TIMEOUT_MS = 4_000
 LIVE_TIMEOUT_MS = 2 * STEP_MS_MAX
-"""The timeout of a live node's session, so that the node need not renew it for each second that passes."""
+"""The timeout of a live node's session. It is long, so that the clock can move in large steps between
+heartbeats."""
 SLOTS = {"cpu": 2, "io": 4, "async": 4, "isolated": 2, "pulled": 2}
 FOR_EVER_MS = 1 << 47
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
@@ -36,7 +37,8 @@ _FACTS = {
     Ended.CRASHED: Fact.STARTED,
 }
 _FAILURES = (Exception, SystemExit, GeneratorExit, asyncio.CancelledError, TimeIsUp)
-"""A worker takes every exception for the handler's failure. Here the others end the test: Ctrl-C, pytest.fail()."""
+"""The exceptions that count as a handler's failure. In a real worker every exception does. Here all other
+exceptions, such as Ctrl-C and pytest.fail(), end the test."""
 
 
 class MemoryNode(CoordinatorDriver[MemoryWorld]):

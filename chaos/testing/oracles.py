@@ -1,4 +1,4 @@
-"""An *oracle* tells how often a task has taken effect, by a function of the user's test."""
+"""An *oracle* tells how often a task has taken effect, by calling a function of the user's test."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ class CountingOracle:
 
 
 class ObservingOracle:
-    """For ``observe=``, a function that returns a state. It compares that with the states before and after a
-    run."""
+    """For ``observe=``, a function that returns a state. The oracle compares that state with the states before and
+    after a complete run."""
 
     def __init__(self, observe: Callable[[], Any]) -> None:
         self._observe = observe

@@ -26,7 +26,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     """The error that the check raised. It counts as "cannot tell"."""
     lie: str = ""
-    """Why the answer is wrong, and what would happen in a cluster; empty if it is right, or if there is none."""
+    """Why the answer is wrong, and what would happen in a cluster; empty if the answer is right, or if there is no
+    answer."""
 
     @property
     def unsure(self) -> bool:
@@ -61,7 +62,7 @@ class CrashReport(msgspec.Struct, frozen=True, kw_only=True):
     """How many places a run of the handler has. If there are too many, not all are tried, so there are fewer
     findings."""
     libraries: tuple[str, ...] = ()
-    """The installed packages that ran, but in whose lines the handler was not killed."""
+    """The installed packages that the handler used, but whose lines were not tried as places for a crash."""
 
     @property
     def lies(self) -> tuple[Finding, ...]:
@@ -119,8 +120,8 @@ def _source(finding: Finding) -> str:
 
 def lie_about(effect: str, answer: bool | None) -> str:
     """Returns why ``answer`` is wrong and what the cluster would do then; an empty text if it is right."""
-    # "in part" with False may be right. Only the second run shows whether it completes the effect or repeats a part
-    # of it.
+    # False may be the right answer if only a part of the effect is there. Only the second run shows whether it
+    # completes the effect or repeats a part of it.
     match effect, answer:
         case (_, None):
             return ""

@@ -1,4 +1,5 @@
-"""Schedules of an in-memory cluster, and cancelled, retried and rescheduled tasks, by the code of a real node.
+"""Fires the schedules of an in-memory cluster, and cancels, retries and reschedules its tasks. Uses the code of a
+real node for that.
 
 Nothing that this code awaits takes time here. So ``at_once`` runs its coroutines to their end where they are
 called, whether or not the test has an event loop of its own.
@@ -119,7 +120,7 @@ def retry(world: MemoryWorld, task_id: TaskId) -> None:
 
 
 def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> None:
-    """Rules on a suspect as a node does. Raises Refused if the task is none."""
+    """Rules on a suspect as a node does. Raises Refused if the task is not a suspect."""
     fence = world.ledger.describe(task_id).fence
 
     async def ask() -> None:
@@ -146,7 +147,7 @@ def reschedule(world: MemoryWorld, task_id: TaskId, due_ms: int) -> bool:
     """Gives a delayed task another due time. Returns False if the task has started, or does not wait for a time."""
 
     async def tell(name: str, partitions: frozenset[int]) -> bool:
-        """A live node forgets the due times that it knows of these partitions. A dead node knows none."""
+        """Makes a live node forget the due times of these partitions. A dead node need not be told."""
         told = world.nodes[name]
         if told.alive:
             told.feed(m.DelaysChanged(partitions))

@@ -5,8 +5,8 @@ Python tells a tracer about each line before it runs, and about each call of a C
 matter, because only they can change anything outside of the process. Functions that are known to change nothing
 there are left out.
 
-Each place has a line of the user's own code, so that people can find it. If a library has two effects in one such
-line, the C calls between them tell them apart.
+Each place names a line of the user's own code, so that people can find it. If a library has two effects during one
+such line, the C calls are places between these effects.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ END = Place("end")
 
 
 class OwnCode:
-    """Tells for each file whether its lines are places. They are, except in libraries that are not in ``files``.
+    """Tells for each file whether its lines are places. The lines of all files are places, except in libraries that
+    ``files`` does not list.
 
     A folder in ``files`` means all files below it.
     """
@@ -173,8 +174,8 @@ def _is_harmless(function: Any) -> bool:
 
 
 def some_of(places: Sequence[Place], most: int) -> list[int]:
-    """Returns the numbers of the places to try first: all lines. If these are too many, for each line the first and
-    the last time that it runs, and some times between.
+    """Returns the numbers of the places to try first: all lines. If there are more than ``most``, returns the first
+    and the last run of each line, and some runs in between.
 
     The first and the last place of the run are always included. Calls of C functions are only tried later, between
     lines with different results.

@@ -1,5 +1,5 @@
-"""Catches the tasks that a handler submits while it is killed at its steps. They are noted, and never reach a real
-log."""
+"""Catches the tasks that a handler submits in a test of its crash points. The tasks are only noted, and never reach
+a real log."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ Note = tuple[str, list[Submit]]
 
 SUBMITTED = "submitted"  # by a handler that has not returned yet
 RETURNED = "returned"  # the handler has returned, and these tasks are stored
-STORED = "stored"  # at once
+STORED = "stored"  # at once, without waiting for the handler to return
 
 
 @contextmanager
 def submits_noted(note: Callable[[str, list[Submit]], None], notes: Sequence[Note]) -> Iterator[None]:
-    """Makes all clients of this process submit to a cluster in memory. It runs a task only if the handler waits for
-    its result.
+    """Makes all clients of this process submit to a cluster in memory. That cluster runs a task only if the handler
+    waits for its result.
 
-    ``note`` is called with one of the words below, and tasks. ``notes``: those of the earlier processes, whose
-    memory is gone."""
+    ``note`` is called with SUBMITTED, RETURNED or STORED, and the tasks. ``notes``: the notes of earlier processes,
+    which are needed because the memory of these processes is gone."""
     store, post, append_once = Client.store, InMemoryClient._post, InMemoryClient._append_once
     write_notes = OwnedTasks._write_notes
     names: dict[TaskId, str] = {}
     equal: Counter[str] = Counter()
 
     def held(batches: Sequence[TaskBatch]) -> list[Submit]:
-        """A task that is stored early is the same in each process, but its id here is not. So name it by what
-        it is."""
+        """Returns the tasks, each with a name that is the same in every process. A task that is stored early has
+        another id in each process here. So a task without a key is named by its handler and body."""
         for batch in batches:
             for task_id, body in zip(batch.ids, batch.bodies, strict=True):
                 if task_id not in names:

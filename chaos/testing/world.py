@@ -123,7 +123,7 @@ class MemoryWorld:
                 pass
 
     def requeue(self) -> bool:
-        """Appends the parked tasks again that may run again. Returns whether there were any."""
+        """Appends to the log the parked tasks that may run again. Returns whether there were any."""
         if not self._may_requeue:
             return False
         self._may_requeue = False
