@@ -1,2 +1,2 @@
 """Simulates thousands of clusters with virtual time and simulated faults. They run the real code of the nodes, and
-each run follows from its seed."""
+a run's seed decides everything that happens in it."""

@@ -1,4 +1,5 @@
-"""`oncekeeper simulate`: whole clusters under virtual time, a seed each; every failure can be replayed."""
+"""`oncekeeper simulate`: runs whole clusters with virtual time, one for each seed. Every failure can be
+replayed."""
 
 from __future__ import annotations
 
@@ -47,7 +48,8 @@ def simulate(
         bool,
         typer.Option("--long-lives", help="The ledger forgets ended tasks after seconds; no random faults."),
     ] = False,
-    # Release 107214b7 has this option. The search for a planted bug ends at the first seed that finds it.
+    # Ignored, and kept only because release 107214b7 has this option. The search for a planted bug always ends at
+    # the first seed that finds it.
     enough: Annotated[int, typer.Option("--enough", hidden=True)] = 0,
     limits: Annotated[
         bool, typer.Option("--limits", help="A queue with limits is kept busy in each run.")

@@ -1,5 +1,5 @@
-"""Checks that a task starts only when all tasks before it (``after``) were executed. And what a handler submits
-must exist once, if the handler has returned, and otherwise not at all (invariant 17)."""
+"""Checks that a task starts only when all tasks before it (``after``) were executed. Also checks the tasks that a
+handler submits: they must exist once if the handler has returned, and otherwise not at all (invariant 17)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ DEPENDENTS = 17
 
 class ExpectedDependents:
     def __init__(self, lives: Mapping[TaskId, TaskLife], reached: set[str]) -> None:
-        """``lives`` are those of all tasks; ``reached`` takes what happened at least once."""
+        """``lives``: the life of each task. This class adds to ``reached`` the situations that the run has
+        reached."""
         self._lives = lives
         self._reached = reached
         self._before: dict[TaskId, tuple[Ids, str]] = {}
@@ -24,7 +25,8 @@ class ExpectedDependents:
         self._returned: set[tuple[TaskId, int]] = set()
         self._exist: set[TaskId] = set()
         self._started: dict[TaskId, int] = {}
-        """For each task: the attempt from which its tasks have started."""
+        """For each task whose handler submitted tasks: the fence of the attempt whose submitted tasks have
+        started."""
 
     def submitted(self, batch: TaskBatch) -> None:
         if batch.after:
@@ -58,7 +60,7 @@ class ExpectedDependents:
         return ""
 
     def lost(self) -> list[TaskId]:
-        """Returns the tasks that were executed, but not what their handlers had submitted."""
+        """Returns the executed tasks whose handlers submitted tasks that were never stored."""
         executed = [each for each, life in self._lives.items() if life.state is LifeStage.EXECUTED]
         missing = {owner for owner, _ in self._returned} - {self._owners[each][0] for each in self._exist}
         return [each for each in executed if each in missing]
@@ -73,7 +75,8 @@ class ExpectedDependents:
         for each in before:
             life = self._lives.get(each)
             state = life.state if life is not None else LifeStage.NEW
-            # With "run" a failed task counts as well, also if a person has retried it since.
+            # With if_fails="run", the dependent may also start after a failed task, even if a person has retried
+            # that task since.
             may_fail = if_fails == "run" and (state in TERMINAL or each in self.revived)
             if state is not LifeStage.EXECUTED and not may_fail:
                 return f"{id_text(task_id)} starts, and {id_text(each)} before it is {state.value}"
@@ -82,12 +85,12 @@ class ExpectedDependents:
         return ""
 
     def failed(self, task_id: TaskId) -> bool:
-        """Whether the task will not start by itself, because one before it failed or is lost."""
+        """Whether the task will not start by itself, because a task that it waits for has failed or is lost."""
         lives = [self._lives.get(each) for each in self._before[task_id][0]]
         return any(life is None or life.state in (LifeStage.DEAD, LifeStage.CANCELLED) for life in lives)
 
     def dependents(self) -> list[TaskId]:
-        """Returns those that have not ended."""
+        """Returns the dependents that have not ended."""
         return [
             each
             for each in self._before

@@ -1,15 +1,15 @@
 """Computes when each schedule of a run must fire, and checks that exactly this happens.
 
-This was written from docs/guides/schedules.md, and does not use the code that fires schedules. It reads the entries
+This module follows docs/guides/schedules.md, and does not use the code that fires schedules. It reads the entries
 of the ledger's log in their order, and compares them with a calendar. A firing is a pair (schedule, time). These
 are the rules:
 
-- A firing is decided only once. The schedule exists and is not paused, and its present version has this time.
+- A firing is decided only once. At that moment the schedule exists and is not paused, and the time is one of the
+  schedule's present times.
 - It is never decided before its time, by the clock of the leader that decides it.
-- A time is left out only if it was missed, that is, more than ``late_ms`` late by that clock, and if catch_up says
-  so.
-- Its task is appended to the log after the decision. It is the task that the schedule had at that moment, and its
-  id belongs to no other firing.
+- A time is left out only if it was missed (more than ``late_ms`` late by that clock), and catch_up says to skip it.
+- A firing's task is appended to the log after the decision. It is the task that the schedule had at that moment,
+  and its id belongs to no other firing.
 - Changes that were acknowledged to a client are in the ledger's log. At the end, the tasks of all decided firings
   are in the task log.
 
@@ -74,7 +74,8 @@ class ExpectedFirings:
         self.owed: dict[Firing, c.Timetable] = {}
         """Firings that were decided, but whose tasks are not in the log yet."""
         self._asked: dict[Firing, list[tuple[int, int]]] = {}
-        """For each firing the leaders' clocks when they proposed it, and ``begin_ms`` at that moment."""
+        """For each proposal of a firing: the leader's wall clock, and the schedule's ``begin_ms``, at that
+        moment."""
         self._by: set[str] = set()
         self._texts: dict[str, Firing] = {}
         self._tasks: dict[Firing, c.Timetable] = {}
@@ -156,8 +157,8 @@ class ExpectedFirings:
         elif at_ms % every_ms(known.timetable):
             self._wrong(f"{what}, which is no time of {known.timetable.when!r}")
         else:
-            # A former leader's firing may be decided between the proposal of this one and its own decision. It was
-            # right if it fits what its leader could know.
+            # A former leader's firing may be decided between the proposal and the decision of this firing. So this
+            # firing is right if it fits what its leader could know at either moment.
             why = [
                 self._unfit(known, command, now_ms, after_ms)
                 for now_ms, begin_ms in self._asked.get((name, at_ms), ())
@@ -170,8 +171,8 @@ class ExpectedFirings:
             self._take(known, command)
 
     def _unfit(self, known: Known, command: c.Fire, now_ms: int, after_ms: int) -> str:
-        """Returns why this firing was wrong at that time, also by catch_up; "" if it was right. Times up to
-        ``after_ms`` were decided before."""
+        """Returns why this firing was wrong at ``now_ms``, given the schedule's catch_up; "" if it was right. Times
+        up to ``after_ms`` were decided before."""
         at_ms, times = command.at_ms, known.times(now_ms, after_ms)
         skipped = times.index(at_ms) if at_ms in times else 0
         is_late = bool(times) and now_ms - times[0] > self._late_ms
@@ -231,7 +232,7 @@ class ExpectedFirings:
     # --- what clients are told, and what must be in the end -----------------------------------------------------
 
     def told(self, by: str) -> None:
-        """Called when a client is told that the change that it requested under this name was made."""
+        """Called when a node acknowledges a client's change of a schedule. ``by`` identifies the request."""
         if by not in self._by:
             self._wrong(f"{by} was acknowledged, and is not decided")
 

@@ -1,6 +1,6 @@
-"""Checks in true time that the limits of handlers and queues hold (invariant 16).
+"""Checks that the limits of handlers and queues hold (invariant 16), by the true time and not a node's clock.
 
-At no moment more tasks run than may, and no window has more starts."""
+The number of running tasks never exceeds a limit, nor does the number of starts in any window."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.worker.messages import HandlerInfo
 
 CLOCKS_DIFFER = 0.02
-"""Nodes measure windows by clocks that run up to one percent wrong, and two of them may be at work."""
+"""The tolerance for a window's length. Each node's clock may be up to one percent wrong, and two nodes may be
+involved."""
 
 
 class ExpectedLimits:

@@ -1,11 +1,11 @@
-"""Checks what lost attempts cost, and whom.
+"""Checks what happens to tasks whose attempts were lost in a crash (invariant 18).
 
-- A task that has killed a shared process takes no neighbour along a second time. So no innocent task becomes a dead
-  letter, or needs a person, because of a neighbour's second crash.
+- A task that has killed a shared process never again kills a process with *neighbours* (other running tasks). So no
+  innocent task becomes a dead letter, or needs a person, because of a neighbour's second crash.
 - A crash of a neighbour uses up no retry: a task that fails once, and has one retry, is never a dead letter.
 - A task does not start again after its last failure, if the ledger has heard of that failure.
 
-All three hold only for claims that were granted when the ledger remembered how attempts are lost.
+These rules hold only for claims that were granted under a ledger version that records how attempts were lost.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from oncekeeper.worker.messages import Work
 LOSSES = 18
 """The number of the invariant."""
 LOST_MAX = 20
-"""A task that was lost so often becomes a dead letter, whoever caused that."""
+"""A task that has lost this many attempts becomes a dead letter, even if other tasks caused the crashes."""
 
 
 class ExpectedLosses:
     def __init__(self, record: RunRecord) -> None:
         self._record = record
         self.since = 1 << 62
-        """The first entry at which the ledger remembered how attempts are lost."""
+        """The first entry with a ledger version that records how attempts were lost."""
         self._crashes: set[tuple[TaskId, int]] = set()  # with the fence
-        self._culprits: set[TaskId] = set()  # their node has lived to settle such a crash
+        self._culprits: set[TaskId] = set()  # tasks whose crash their node has settled
         self._failures: dict[TaskId, set[int]] = defaultdict(set)  # the fences, since the last revival
-        self._frail: set[TaskId] = set()  # those that must not become dead letters
+        self._frail: set[TaskId] = set()  # tasks that must not become dead letters
         self._excused: set[TaskId] = set()
         self._raised: set[TaskId] = set()
 
@@ -47,7 +47,8 @@ class ExpectedLosses:
             self._violated(task_id, f"starts after {failures} failures, the last that its handler allows")
 
     def fails_once(self, work: Work, task_id: TaskId) -> bool:
-        """Whether the handler raises now, because its tasks do so the first time that they get this far."""
+        """Whether the handler raises now. Each task of the handler "frail" raises the first time that it gets this
+        far."""
         if work.handler != FRAIL or task_id in self._raised:
             return False
         self._raised.add(task_id)
@@ -64,7 +65,8 @@ class ExpectedLosses:
             self._violated(task_id, f"kills a shared process again, and leaves {names} in doubt")
 
     def excuse(self, task_id: TaskId) -> None:
-        """Nobody can know that the task is innocent, for example because it was alone in a process that died."""
+        """Allows the task to become a dead letter. The cluster cannot know that it is innocent, for example because
+        it was alone in a process that died."""
         self._excused.add(task_id)
 
     def on(self, decision: h.Decision) -> None:

@@ -1,8 +1,8 @@
-"""What a program may be told of a single submit that has shared a commit (invariant 19).
+"""Checks the answer that a program gets for a single submit that shared a commit with others (invariant 19).
 
 - "Stored" means that the log has the task, with these arguments.
 - "Not stored" means that this try has left nothing in the log.
-- A key is called new only to the try that has stored it, and called known only to the others.
+- Only the try that stored a key is told that the key is new. Only other tries are told that it is known.
 - A conflict means that the log has a task with this key and other arguments.
 """
 
@@ -21,7 +21,8 @@ OUTCOMES: Final = 19
 
 
 def check(record: RunRecord, log: TaskLog, batch: TaskBatch, outcome: Outcome) -> None:
-    """``batch.submitted_by`` must name this try alone."""
+    """Records a violation if ``outcome`` does not fit the log. ``batch.submitted_by`` must be unique to this
+    try."""
     (task_id,) = batch.ids
     kind = type(outcome).__name__ if isinstance(outcome, Exception) else _stored_as(batch, outcome)
     record.note("client", "TOLD", task_id, f"{kind} (try {batch.submitted_by})")

@@ -25,7 +25,8 @@ class _Due:
 
 class ExpectedStarts:
     def __init__(self, lives: Mapping[TaskId, TaskLife], reached: set[str]) -> None:
-        """``lives`` are those of all tasks; ``reached`` takes what happened at least once."""
+        """``lives``: the life of each task. This class adds to ``reached`` the situations that the run has
+        reached."""
         self._lives = lives
         self._reached = reached
         self._due: dict[TaskId, _Due] = {}
@@ -69,7 +70,7 @@ class ExpectedStarts:
         return self._numbers
 
     def told(self, task_id: TaskId, number: int, what: str) -> None:
-        """Takes the node's answer to a request. A request without an answer may still take effect later."""
+        """Records the node's answer to a reschedule. A request without an answer may still take effect later."""
         due = self._due[task_id]
         wanted = due.asked.pop(number)
         if what == MOVED and number not in due.mixed:

@@ -2,13 +2,14 @@
 
     wrong = run_loss(Disaster(disks=("kept", "empty", "empty"), log="kept"), seed=1).wrong
 
-A first cluster works, and is lost. A second one starts with what is left, on the same log. An operator recovers it
-if it asks for that, or does not begin to work. Then the nodes of the first one return. The two have different
-ledgers, so chaos/simulation/judge.py cannot follow them. This run is judged by ids and effects alone.
+A first cluster works, and is lost. A second one starts with what is left, on the same log. If the second cluster
+asks for a recovery, or does not begin to work, an operator recovers it. Then the nodes of the first cluster return.
+The two clusters have different ledgers, so chaos/simulation/judge.py cannot follow them. This run is judged by ids
+and effects alone.
 
-The older copies are snapshots, which no node can tell from its own disk.
+The older copies are snapshots, which a node cannot distinguish from its own disk.
 
-``run_survivor`` and ``run_cut`` tell two other stories on the same parts.
+``run_survivor`` and ``run_cut`` simulate two other disasters with the same classes.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ OPTIONS = RunOptions(nodes=3, faults=False)
 STEP_S = 0.1
 BACKLOG = 150
 LEASE_MS = 2_000
-"""Shorter in the same proportion as the sessions of a run."""
+"""Shortened by the same factor as the session timeout of a simulated run."""
 _HELD = replace(HANDLERS[0], kind="io", on_doubt="hold")
 WAITING = (
     replace(_HELD, name="limited", starts=1, window_ms=150),
@@ -70,7 +71,8 @@ class Disaster:
 
     @property
     def is_hidden(self) -> bool:
-        """Whether the log has lost what could expose the ledger. Then the operator must know it."""
+        """Whether both the log and some disks have lost data. The log then cannot show the nodes that their ledger
+        is old, so the operator must start the recovery without being asked."""
         return self.log != KEPT and self.disks.count(KEPT) < len(self.disks)
 
 
@@ -101,7 +103,8 @@ class _Unwatched:
 
 
 class _Connection(MemoryLog):
-    """One node's way to a log that behaves like PostgreSQL's: it is shared, and it knows its lives."""
+    """One node's connection to a log that behaves like PostgreSQL's: all nodes share it, and its ``life`` changes
+    when it is restored."""
 
     def __init__(self, run: _Run) -> None:
         super().__init__(PARTITIONS, run.wall_ms)
@@ -125,7 +128,7 @@ class _Connection(MemoryLog):
 
 
 class _Site:
-    """Three machines. Those of two sites do not reach each other."""
+    """Three machines. They cannot reach the machines of another site."""
 
     def __init__(self, run: _Run) -> None:
         with stand_ins([(oncekeeper.chaos.simulation.world, "Scheduler", lambda _: run.scheduler)]):
@@ -242,7 +245,8 @@ class _Run:
         self._pause(first, is_paused=True)
         waiting = self._submit("limited", 40) + self._submit("paused", 40, OTHER_QUEUE)
         self._work(first, 1.0)
-        # The survivor lags from here on. Tasks that it never hears of run behind those that hold the positions.
+        # The survivor's disk stays as it is now. Later tasks run without its knowledge. In the log they lie behind
+        # the waiting tasks, which hold back the positions.
         give = _snapshot(first.nodes.machines["n1"])
         is_resumed = draw.random() < 0.5
         self._pause(first, is_paused=not is_resumed)
@@ -290,7 +294,7 @@ class _Run:
             self._work(second, 0.0, until=lambda: len(second.working) == 3 or second.has_refused)
             if len(second.working) == 3:
                 return
-        # As `oncekeeper cluster recover` does: all nodes get the store of one.
+        # As `oncekeeper cluster recover` does: all nodes get a copy of one node's store.
         second.stop()
         self._wait(lambda: False, STEP_S)
         machines = list(second.nodes.machines.values())

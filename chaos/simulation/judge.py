@@ -47,8 +47,8 @@ class Judge(RunRecord):
         happened: Callable[..., None],
         lease_left_ms: Callable[[str, int], int],
     ) -> None:
-        """``happened`` tells faults which decisions were made. ``lease_left_ms`` returns the rest of a node's
-        lease."""
+        """``happened`` reports decisions to the faults that wait for them. ``lease_left_ms`` returns the time that
+        is left of a node's lease."""
         super().__init__(scheduler)
         self.lives: dict[TaskId, TaskLife] = {}
         self.canonical: dict[int, bytes] = {}
@@ -96,7 +96,8 @@ class Judge(RunRecord):
         ends[term] = max(index, ends.get(term, 0))
 
     def committed(self, node: str, index: int, term: int, voters: int) -> None:
-        """Checks that a majority has synced the entry. A fault rarely comes at the moment that would lose it."""
+        """Checks that a majority has synced the entry. This is checked directly, because a fault rarely strikes at
+        the one moment at which an unsynced entry would be lost."""
         holders = sum(
             any(end >= index for later, end in ends.items() if later >= term)
             for ends in self._synced.values()
@@ -188,8 +189,8 @@ class Judge(RunRecord):
             self.violated(4, f"ledger time went back from {self._ledger_ms} to {now_ms} ms")
         self._ledger_ms = now_ms
         slack = self.scheduler.now * 1000 - now_ms
-        # The most by which the true time was ahead of the ledger's so far. From there the ledger's time may catch
-        # up only by the margin.
+        # Remember the largest lead of the true time over the ledger's time. The ledger's time may reduce that lead
+        # only by LEDGER_AHEAD_MS, plus a little for drift.
         self._most_slack_ms = max(self._most_slack_ms, slack)
         if slack < self._most_slack_ms - LEDGER_AHEAD_MS - 0.02 * self.scheduler.now * 1000:
             gained = self._most_slack_ms - slack
@@ -251,8 +252,8 @@ class Judge(RunRecord):
                 self.note("ledger", type(event).__name__.upper(), None, f"{effects.index}: {text}")
 
     def _ruled_by_person(self, ruled: h.Ruled) -> None:
-        """Checks a person's ruling. People look at the effects before they rule, so a wrong ruling was meant for
-        another claim."""
+        """Checks a person's ruling. People look at the effects before they rule, so a wrong verdict means that the
+        ledger applied the ruling to another claim than the person meant."""
         if ruled.verdict is c.Verdict.NOT_EXECUTED and ruled.id in self._acted:
             text = f'a person\'s "not executed" closes the claim of fence {ruled.fence}, and it took effect'
             self.violated(5, f"{id_text(ruled.id)}: {text}", ruled.id)

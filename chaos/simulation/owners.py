@@ -1,7 +1,7 @@
 """Some simulated handlers submit tasks. The product's own code gathers and stores them
 (oncekeeper/submits/owned.py).
 
-Each attempt submits other tasks. So the judge sees from which attempt a task comes.
+Each attempt submits tasks with new ids, so the judge can see which attempt submitted a task.
 """
 
 from __future__ import annotations
@@ -90,13 +90,13 @@ class _WorkerClient(Client):
 class Owners:
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
-        # Dice of their own, so that other runs do not depend on them.
+        # Separate random numbers, so that these handlers do not change those of the rest of the run.
         self._random = Random(f"owners {seed}")
         self._client = _WorkerClient(world, self._random)
         self._host = TaskHost(KeptResults(lambda: self._client, {}))
 
     def run(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
-        """Runs a handler to its end. ``effect`` is what it does; None: it raises."""
+        """Runs a handler to its end. ``effect`` makes the handler's effect; if it is None, the handler raises."""
         expected = self._world.judge.expected_dependents
         if work.handler not in PARENTS or expected.is_owned(task_id) or crc32(id_text(task_id).encode()) % 3:
             if effect is not None:

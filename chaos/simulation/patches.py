@@ -49,8 +49,8 @@ FORGET_MS = 1_500
 
 
 FORGET_ALL_MS = 2 * FORGET_MS
-"""The same in a run in which it also forgets keyed tasks. This is longer than a partition needs to get a new
-owner."""
+"""Replaces FORGET_MS in a run in which the ledger also forgets keyed tasks. This is longer than a partition needs
+to get a new owner."""
 
 
 class CrudeFilter(BloomFilter):
@@ -92,7 +92,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.pools.slot, "time", MachineTime),
         (oncekeeper.node.chaos_hooks, "die", _die),
         (oncekeeper.message.times, "time", MachineTime),
-        # Shorter in the same proportion as the sessions of a run.
+        # These times are shortened by the same factor as the session timeout of a simulated run.
         (oncekeeper.node.operations.reschedule, "HOLD_MS", 2_500),
         (oncekeeper.node.operations.reschedule, "TELL_S", 3.4),
         (oncekeeper.node.operations.reschedule, "ASK_PEER_MS", 700),
@@ -103,13 +103,13 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (Node, "_fatal", _fatal),
         (TaskSlice, "checks_moves", True),
         (oncekeeper.raft.consensus.pysyncobj, "_clock", _library_clock),
-        (oncekeeper.raft.storage.snapshot_store, "_with_pauses", iter),  # those would be pauses in real time
+        (oncekeeper.raft.storage.snapshot_store, "_with_pauses", iter),  # it would pause in real time
         # Make the Bloom filter so small and full that it is often wrong, because that must not matter.
         (oncekeeper.dedup.key_generation, "FILTER_KEYS_MIN", 8),
         (oncekeeper.dedup.key_generation, "BloomFilter", CrudeFilter),
     ]
-    # From this delay on, tasks go to the log's store. In some runs it is short, and in some of these retries go
-    # there, too.
+    # Tasks with at least this delay go to the log's store of delayed tasks. In some runs the delay is short, and in
+    # some of these runs retries go to the store, too.
     store_from_ms = HAND_ON_MS[seed % len(HAND_ON_MS)]
     places.append((oncekeeper.node.coordinator.delays, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
@@ -129,8 +129,9 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
             settings = LedgerSettings(closed_retention_ms=FORGET_ALL_MS, keyed_retention_ms=FORGET_ALL_MS)
         places += [
             (LedgerState, "FORGET_STEP_MS", FORGET_MS // 4),
-            # A node looks again at a task that a reschedule has paused only after this time. It must be shorter
-            # than the ledger's memory, as in reality. Otherwise the node may miss that the task was cancelled.
+            # If a reschedule has paused a task, a node looks at it again only after this time. The time must be
+            # shorter than the ledger's memory, as in reality. Otherwise the node may miss that the task was
+            # cancelled.
             (oncekeeper.node.operations.reschedule, "HOLD_MS", FORGET_MS // 3),
             (oncekeeper.node.leader.task_requeuer, "SWEEP_MS", FORGET_MS // 3),
         ]

@@ -26,7 +26,8 @@ class RunRecord:
         """The events for people, in order: (t_ns, process, kind, id, text)."""
         self.violations: list[Violation] = []
         self.reached: set[str] = set()
-        """What happened at least once. The report on many seeds shows how many of them reached it."""
+        """The situations that occurred at least once in this run. The report shows for each how many seeds reached
+        it."""
 
     @property
     def t_ns(self) -> int:

@@ -87,8 +87,8 @@ def _shrink(report: RunReport, options: RunOptions, plant: str) -> tuple[tuple[i
 
 
 def tell(report: RunReport) -> list[str]:
-    """Returns what happened to the tasks in the violation, with the faults at that time. If it names no tasks,
-    returns the last events of the run."""
+    """Returns what happened to the tasks in the violation, with the faults at that time. If the violation names no
+    tasks, returns the last events of the run."""
     ids = {each for violation in report.violations for each in violation.ids}
     events = [
         event

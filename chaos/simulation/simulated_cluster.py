@@ -2,8 +2,8 @@
 
     report = run_seed(7)        # everything follows from the seed
 
-The nodes run their real code (chaos/simulation/machines/process.py). Simulated are the things below it: the event
-loop, the links, the disks, the clocks, the worker processes, and the bytes of the task log. See
+The nodes run their real code (chaos/simulation/machines/process.py). Everything below that code is simulated: the
+event loop, the links, the disks, the clocks, the worker processes, and the bytes of the task log. See
 docs/internals/simulation.md.
 """
 
@@ -58,7 +58,8 @@ HEALED_S = 40.0
 LOOK_S = 0.1
 COLLECT_EVERY = 8
 STEPS_MAX = 200_000
-"""The most steps of a run. Normally there are some thousands, and some ten thousands if a run is stuck for 40 s."""
+"""The most steps of a run. A normal run has a few thousand, and a run that is stuck for 40 s has tens of
+thousands."""
 
 
 @dataclass
@@ -126,7 +127,7 @@ class SimulatedCluster:
             people.append(SharingPrograms(clients, clients.writer))
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
-        # The chain submitter also gives up the partner's dependents that cannot go on.
+        # A run with a partner needs the chain submitter, which also cancels the partner's blocked dependents.
         if (self.seed % 7 < 2 or world.options.dependents or has_partner) and not world.options.long_lives:
             people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.dependents:
@@ -168,7 +169,7 @@ class SimulatedCluster:
         )
 
     def _look(self, _: float) -> None:
-        """Checks whether all tasks have ended. Then the run ends; at the latest it ends at the time limit."""
+        """Ends the run if all tasks have ended, or at the time limit. Otherwise schedules the next call."""
         now = self.scheduler.now
         if self.scheduler.steps > STEPS_MAX:
             self.judge.violated(13, f"{self.scheduler.steps:,} steps in {now:.1f} s: something spins")
@@ -202,8 +203,8 @@ class SimulatedCluster:
         return len(ledgers) == 1 and (not self.world.upgrades or ledgers.pop()[1] == NEWEST)
 
     def _kept(self) -> list[Delayed]:
-        """Returns the tasks that still wait in the store, but for rows that are left to the leader's slow search
-        (node/leader/delay_cleaner.py) and are due long after the run."""
+        """Returns the rows that are still in the store of delayed tasks. Leaves out rows that are due long after
+        the run, and that only the leader's slow search (node/leader/delay_cleaner.py) would delete."""
         rows, until_ms = [], self.clients.loop.clock.wall_ms() + FAR_MS // 8
         for row in self.log.delays.due(range(PARTITIONS), 1 << 50, None, 1000):
             ids = [task_id for _, item in self.log.delays.fetch([row]) for task_id in item.batch.ids]  # type: ignore[union-attr]
@@ -215,15 +216,16 @@ class SimulatedCluster:
 
     def _may_leave_a_row(self, task_id: TaskId, until_ms: int) -> bool:
         """Whether the task has ended in such a way that nobody could delete its row: a cancel or a reschedule was
-        cut short, or a clock that was far ahead started it."""
+        cut short, or the task started because a clock was far ahead."""
         life, expected = self.judge.lives.get(task_id), self.judge.expected_starts
         if life is None or life.state not in TERMINAL:
             return False
         return task_id in expected.cut_short or (bool(life.fences) and expected.latest_ms(task_id) > until_ms)
 
     def _hasten_search(self) -> None:
-        """Starts the leader's search for rows of ended tasks, which would begin only after the run, if a row was
-        written after its task had gone to its queue. The run ends only when the search has deleted that row."""
+        """Starts the leader's search for rows of ended tasks, if a row was written after its task had gone to its
+        queue. The leader would otherwise search only long after the run. The run ends only when the search has
+        deleted that row."""
         rows = {row for row in self._kept() if self._was_stored_after_its_turn(row)} - self._searched_for
         if not rows:
             return
@@ -234,7 +236,8 @@ class SimulatedCluster:
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
 
     def _was_stored_after_its_turn(self, row: Delayed) -> bool:
-        """Whether the row has the time of its message, though its tasks were enqueued by an earlier time."""
+        """Whether the row still has the due time of its message, although a reschedule to an earlier time has
+        already sent its tasks to their queue."""
         return row.then == ENQUEUE and all(
             isinstance(item, Fetched)
             and item.batch.due_ms == row.due_ms

@@ -33,15 +33,15 @@ HANDLERS = (
     _handler("frail", "io", "rerun", retries=1, ttr_ms=60_000),
 )
 POISON, FRAIL = ("toxic", "venom"), "frail"
-"""Only chaos/simulation/users/poisoner.py submits them. "toxic" always kills its process, and "venom" in its first
-attempts. "frail" never does, but raises once."""
+"""Only chaos/simulation/users/poisoner.py submits tasks of these handlers. "toxic" always kills its process, and
+"venom" does so in its first three attempts. "frail" never does, but raises once."""
 PARTNER_QUEUE, HOURLY = "partner", "digest"
 PARTNER_HANDLERS = (
     _handler("order", "io", "check"),
     _handler("quote", "cpu", "check"),
     _handler(HOURLY, "io", "check"),
 )
-"""They exist only in runs with a limited queue (chaos/simulation/users/partner.py)."""
+"""These handlers exist only in runs with a limited queue (chaos/simulation/users/partner.py)."""
 POLICY = {info.name: info.on_doubt for info in (*HANDLERS, *PARTNER_HANDLERS)}
 RETRIES = {info.name: info.retries for info in (*HANDLERS, *PARTNER_HANDLERS)}
 CODED = "count"

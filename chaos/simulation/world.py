@@ -36,7 +36,7 @@ from oncekeeper.worker.messages import Ended, HandlerInfo, Work
 
 PARTITIONS = 6
 SPARES = 4
-"""How many machines more there are if members change."""
+"""The number of extra machines in a run in which members change."""
 EPOCH_MS = 1_700_000_000_000
 SESSIONS = ((1700, 800, 350), (1300, 300, 300))
 """Session timeout, fence margin and heartbeat in ms. Each run uses one of these triples. With the short one,
@@ -95,8 +95,9 @@ class RunOptions:
     def upgrades(self, seed: int) -> bool:
         """Whether the nodes start with an older release, and get the new one during the run.
 
-        Not by chance in runs with ``long_lives``: while the nodes restart in turn, a task may lie in the log for
-        longer than the ledger remembers there, which is 1.5 s instead of 35 days."""
+        Runs with ``long_lives`` upgrade only if ``upgrade`` is set. While the nodes restart in turn, a task may
+        stay in the log for longer than the ledger remembers ended tasks, which in these runs is 1.5 s instead of 35
+        days."""
         return self.upgrade or (seed % 6 == 4 and not (self.members or self.long_lives or self.limits))
 
 
@@ -162,7 +163,7 @@ class World:
 
         self.raft_timings = Timings()
         if options.economy or seed % 5 in (1, 3):
-            # Runs are full of things that end the economy. With 0 it goes on all the same.
+            # Many events of a run would end the economy. With impatient_ms=0 the economy continues despite them.
             self.raft_timings = Timings(steady_entries=0, impatient_ms=50 if seed % 5 == 3 else 0)
 
         # Switches: faults set them, and other actors read them.
@@ -191,9 +192,9 @@ class World:
         """The next node that does this operation on the log dies right after it."""
         self.upgrades = options.upgrades(seed)
         self.old_release = 1 + seed // 6 % (NEWEST - 1)
-        """The newest ledger version that the release supports with which upgrades begin."""
+        """The newest ledger version of the old release, with which the nodes start in a run with an upgrade."""
         self.speaks = dict.fromkeys(self.machines, self.old_release if self.upgrades else NEWEST)
-        """For each node: the newest ledger version that the release supports which runs after its next start."""
+        """For each node: the newest ledger version of the release that the node will run after its next start."""
         self.served = {self.names[-1]: OTHER_QUEUE} if seed % 5 == 2 else {}
         """For each node that does not serve all queues: those that it serves."""
         if options.has_partner(seed):
@@ -202,7 +203,7 @@ class World:
             self.handlers = with_limits(seed)
         self.limits = ExpectedLimits(self.judge, self.handlers)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
-        """Runs handlers in runs in which some submit tasks (chaos/simulation/owners.py)."""
+        """Calls the handlers, in runs in which handlers submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}
 
         self.clocks: dict[str, SimulatedClock] = {}

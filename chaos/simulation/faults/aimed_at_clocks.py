@@ -17,7 +17,7 @@ class AimedAtClocks(Strikes):
             FIRING: (2, self._firing_cut_short),
             ALL_DOWN: (1, self._all_down),
             MOVING: (2, self._moving_cut_short),
-            # never drawn: it needs a run in which the ledger forgets tasks, so ask for it by name
+            # Never chosen at random: it needs a run in which the ledger forgets tasks. Ask for it with --fault.
             LONG_PAUSE: (0, self._owners_change),
         }
 
@@ -64,7 +64,7 @@ class AimedAtClocks(Strikes):
 
     def _owners_change(self, until: float) -> None:
         """Nodes leave and come back, one after the other, so that partitions change their owners. None of them
-        dies: a dead one would keep its positions back for longer than the ledger remembers."""
+        dies: a dead node would hold back its positions for longer than the ledger remembers ended tasks."""
         world = self.world
 
         def leave() -> None:
@@ -93,7 +93,7 @@ class AimedAtClocks(Strikes):
         return heal
 
     def _moving_cut_short(self, until: float) -> Healer:
-        """Strikes a random node right after a delayed task was moved. It may be the task's owner."""
+        """Strikes a random node right after a delayed task was moved. That node may own the task's partition."""
         world, draw = self.world, self.random
         heals: list[Healer] = []
 

@@ -1,5 +1,5 @@
-"""Faults that strike when evidence counts: after a testimony, while old workers still run, or when data are an
-older copy."""
+"""Faults that strike when the cluster depends on evidence: after a testimony, while old workers still run, or when
+data are an older copy."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class AimedAtEvidence(Strikes):
         }
 
     def _witness_comes_back(self, until: float) -> Healer:
-        """Kills a node in a task about which only a person can decide, and restarts it. After it has testified, it
+        """Kills a node while it runs a task with on_doubt="hold", and restarts the node. After it has testified, it
         dies again, or is cut off or suspended for longer than its lease. Then it may continue in the same
         session."""
         world, draw = self.world, self.random
@@ -64,10 +64,10 @@ class AimedAtEvidence(Strikes):
         return heal
 
     def _workers_hang(self, until: float) -> Healer:
-        """For a while the workers of a machine cannot be killed. Its node dies in a task and restarts, while the
-        old workers are still there. It begins long tasks, and loses its session while they run. When it has the
-        next session, the old workers end, but the later ones are still there. The node must not confuse their work
-        journals."""
+        """For a while the workers of a machine cannot be killed. The machine's node dies during a task, and
+        restarts while its old workers are still there. The node begins long tasks, and loses its session while they
+        run. When it has the next session, the old workers end, but the newer workers are still there. The node must
+        not confuse the work journals of the two groups."""
         world, draw = self.world, self.random
         orphans: list[MachineProcess] = []
         cuts: list[Healer] = []
@@ -104,8 +104,8 @@ class AimedAtEvidence(Strikes):
         return heal
 
     def _older_copy(self, until: float) -> Healer | None:
-        """Copies a node's directory, or a part of it. The node continues, and may also restart. Later it dies in a
-        task about which only a person can decide, and the old copy replaces the directory."""
+        """Copies a node's directory, or a part of it. The node continues, and may also restart. Later it dies while
+        it runs a task with on_doubt="hold", and the old copy replaces the directory."""
         world, draw = self.world, self.random
         part = draw.choice(
             ("directory", "work journals", "snapshot of work journals", "snapshot of all but the store")
@@ -120,8 +120,8 @@ class AimedAtEvidence(Strikes):
         ends: list[Healer] = []
         world.favoured.append("wire")
         world.people_away_until = max(world.people_away_until, until)
-        # A snapshot of a file system keeps the creation times of the files. It can only be recognised if the node
-        # has restarted since then. So restart the node.
+        # A snapshot of a file system keeps the creation times of the files. So a node can recognise a snapshot only
+        # if the node has restarted since it was taken. That is why we restart the node here.
         if part.startswith("snapshot") or draw.random() < 0.5:
             self._kill_soon(name)
 

@@ -1,8 +1,8 @@
 """Faults that strike right after a certain event, in the order that is most dangerous for the design.
 
-Random faults rarely strike two or three times in a dangerous order. Each of these faults does, near an event on
-which a rule of the design depends: a vote, a failed sync, an effect, a testimony, the answer to a heartbeat, or a
-task that runs longer than its node's lease. All of this can also happen in a real cluster.
+Random faults rarely strike two or three times in a dangerous order. Each fault here does so on purpose, near an
+event on which a rule of the design depends: a vote, a failed sync, an effect, a testimony, the answer to a
+heartbeat, or a task that runs longer than its node's lease. All of this can also happen in a real cluster.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ class AimedFaults(Strikes):
             "power loss at an effect": (4, self._power_at_effect),
             "outlive the lease": (4, self._outlive_the_lease),
             "late answer": (3, self._late_answer),
-            # Never drawn: it costs as much as a whole run. Ask for it with --fault.
+            # Never chosen at random: it costs as much as a whole run. Ask for it with --fault.
             "crowd": (0, self._crowd),
         }
 
     def needs_s(self, name: str) -> float:
-        """Returns how long a fault of this kind must last to have an effect. Sessions must lapse in some."""
+        """Returns how long a fault of this kind must last to have an effect. Some kinds must last until a session
+        has lapsed."""
         lapse_s = (self.world.session_ms + 1500) / 1000
         return {
             "outlive the lease": lapse_s + 2.2,
@@ -67,8 +68,8 @@ class AimedFaults(Strikes):
 
     def _forgetful_voter(self, until: float) -> Healer | None:
         """Tests a voter that has lost its disk. First some nodes are cut off, so that they miss the last entries.
-        Then they come back, while the nodes with these entries are cut off, except one, which has a new disk. It
-        must not elect a node that lacks the entries."""
+        Then they come back, and the nodes that have these entries are cut off. Only one of these stays reachable,
+        and it gets an empty disk. This voter must not elect a node that lacks the entries."""
         world, names = self.world, list(self.world.names)
         forgetful = self._ruin()
         if forgetful is None:
@@ -113,9 +114,9 @@ class AimedFaults(Strikes):
         return heal
 
     def _old_leader_is_back(self, until: float) -> Healer | None:
-        """A former leader, which does not know yet that there is a new one, meets a single other node. That node
-        has lost its disk, or it was the new leader and has lost its power. All nodes that could tell the two about
-        the new leader are down."""
+        """A former leader, which does not know yet that there is a new one, can reach only one node of the other
+        side. That node has lost its disk, or it was the new leader and has lost its power. All nodes that could
+        tell the two about the new leader are down."""
         world, draw, leader = self.world, self.random, self._leader()
         others = [name for name in world.names if name != leader]
         draw.shuffle(others)

@@ -27,7 +27,7 @@ BEGIN_S = 0.6
 LONG_S = 6.0
 """How long clients work in a run in which the ledger forgets tasks."""
 PAUSE_S = 10.0
-"""The same if a queue stays paused."""
+"""How long clients work in such a run if a queue also stays paused."""
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 

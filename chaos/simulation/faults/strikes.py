@@ -1,4 +1,4 @@
-"""What all faults use: they choose a node, kill it, cut it off, or take its power or its disk."""
+"""The steps that all faults share: choose a node, kill it, cut it off, cut its power, or ruin its disk."""
 
 from __future__ import annotations
 

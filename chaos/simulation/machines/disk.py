@@ -1,6 +1,6 @@
 """Simulates what a power loss leaves on a disk. The seed decides which of the unsynced writes and names survive.
 
-Two others use this model: ``SimulatedFiles`` (chaos/simulation/machines/files.py), which are in memory, and
+Two classes use this model: ``SimulatedFiles`` (chaos/simulation/machines/files.py), which are in memory, and
 ``Recording`` (tests/support/powerloss.py), which replays the writes of real processes. The rules are those of
 ``raft/storage/files.py``. The bytes of a file are durable after the file was synced, and its name after its
 directory was synced. Until then chance decides for each sector of 512 bytes, each truncation and each change of a
@@ -70,7 +70,7 @@ class FileState:
         del self.pending[:count]
 
     def forget(self) -> None:
-        """Called when a sync has failed. The kernel then takes the pages for written, so no later sync writes
+        """Called when a sync has failed. The kernel then treats the pages as written, so no later sync writes
         them."""
         self.pending.clear()
 

@@ -123,7 +123,7 @@ class SimulatedFiles:
         self.bytes_max = None
 
     def flip_bit(self, path: str, bit: int) -> None:
-        """Changes a bit of the file, on the disk and in the page cache, so that it is seen also without a power
+        """Flips a bit of the file, on the disk and in the page cache, so that readers see it even without a power
         loss."""
         key = self._key(path)
         state = self.disk.file(key)
@@ -132,7 +132,7 @@ class SimulatedFiles:
         self._live.pop(key, None)
 
     def lose(self, path: str) -> None:
-        """Deletes the file, also from what a power loss would leave."""
+        """Deletes the file durably: a power loss does not bring it back."""
         self.disk.change_names({path: None})
         self.disk.sync_directory(path.rpartition("/")[0])
 
@@ -205,8 +205,8 @@ class SimulatedFiles:
     # --- below the port
 
     def step(self, operation: str, effect: Callable[[], None] = lambda: None) -> None:
-        """Runs one operation. An error comes before its effect. A power loss comes after it, and a part of the
-        effect may survive."""
+        """Runs one operation. A planned error is raised before the effect. A planned power loss comes after the
+        effect, so a part of the effect may survive."""
         self.steps += 1
         if self._power_fails_at is not None and self.steps > self._power_fails_at:
             raise PowerLost(f"at operation {self.steps}, {operation}")

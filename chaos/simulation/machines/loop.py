@@ -32,7 +32,7 @@ TURN_S_MIN, TURN_S_SPAN = 10e-6, 60e-6
 """How long a loop waits before it runs a callback that is ready: the minimum, and a random addition."""
 TIMER_LATE_S = 400e-6
 APART = 0.2
-"""The share of turns after which other events may come before what has become ready."""
+"""How often a loop lets other events run first, before the callbacks that have just become ready."""
 MASK = (1 << 61) - 1
 
 
@@ -187,8 +187,8 @@ class Current:
 
     loop: Any = None
     running: Any = None
-    """The loop that asyncio has as the running one. It is only set when it changes, because there are very many
-    turns."""
+    """The loop that is registered with asyncio as the running loop. We register a loop only when it changes,
+    because doing so in every turn would be slow."""
 
     def end(self) -> None:
         events._set_running_loop(None)
@@ -198,11 +198,12 @@ class Current:
 current = Current()
 
 
-_Loop: Any = asyncio.AbstractEventLoop  # only those of its forty methods exist here that a node uses
+_Loop: Any = asyncio.AbstractEventLoop  # we implement only the methods that a node uses
 
 
 class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
-    """See above. ``on_error`` gets the errors of callbacks, which asyncio would only log."""
+    """The event loop of one simulated process (see the top of this file). ``on_error`` gets the errors of
+    callbacks, which asyncio would only log."""
 
     def __init__(
         self,
@@ -307,9 +308,10 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
             self._run_ready()
 
     def _run_ready(self) -> None:
-        """Runs what is ready, and mostly also what becomes ready by that.
+        """Runs the callbacks that are ready, and usually also the callbacks that they make ready.
 
-        Otherwise that waits for a turn of its own, and events from outside may come in between."""
+        Sometimes the new callbacks wait for the next turn instead, so that events from outside can come in
+        between."""
         ready = self._ready
         waits, self._turning = self._turning, True  # what becomes ready in here schedules no turn
         scheduler = self.scheduler
@@ -354,7 +356,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         current.loop = self
         try:
             result, error = func(*args), None
-        except Exception as raised:  # noqa: BLE001  # it belongs to whoever awaits it
+        except Exception as raised:  # noqa: BLE001  # the future passes it to the caller
             result, error = None, raised
         except Killed:
             if not self.dead:
@@ -382,6 +384,6 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
                 coroutine = task.get_coro()
                 try:
                     coroutine.close()
-                except (Exception, Killed, RuntimeError):  # noqa: BLE001  # nobody is left to hear it
+                except (Exception, Killed, RuntimeError):  # noqa: BLE001  # the run is over
                     continue
         self._tasks.clear()

@@ -24,7 +24,8 @@ PAGE_BYTES = 4096
 JOURNAL_BYTES = layout.DATA_AT + 16 * 1024
 FREE_ENTRIES = list(range(layout.ENTRY_COUNT - 1, -1, -1))
 CELLS_BYTES = 16 * 16
-"""Simulated workers have four threads. Nodes read all cells at each look, so thousands of them would take time."""
+"""Few cells are enough, because simulated workers have four threads. A node reads all cells each time
+that it looks at a journal, so thousands of cells would slow the simulation."""
 
 
 class MemoryJournal(Journal):
@@ -84,7 +85,8 @@ class WorkerParent(Protocol):
 
 
 class MachineProcess(Actor):
-    """A process that the node started. When the node has died, it lives on for some milliseconds, as in reality."""
+    """A process that the node started. After the node's death this process lives on for some milliseconds, as in
+    reality."""
 
     def __init__(self, machine: Machine, pid: int, parent: WorkerParent) -> None:
         super().__init__(pid)
@@ -202,7 +204,8 @@ class Machine:
                         )
 
     def copy(self) -> Callable[[str], None]:
-        """Copies the node's directory, as it is now. The answer puts the copy, or a part of it, in its place.
+        """Copies the node's directory, as it is now. Returns a function that later replaces the directory, or a
+        part of it, with the copy.
 
         Unlike a copy, a snapshot keeps the times at which files were made.
         """
@@ -227,7 +230,8 @@ class Machine:
         return put_back
 
     def raft_store_deleted(self) -> None:
-        """Deletes the Raft store. Either the whole disk is new, or only the mark is left that there was a store."""
+        """Deletes the Raft store. Either the whole disk is new, or only the file "initialised" is left, which shows
+        that there was a store."""
         if self.random.random() < 0.5:
             self.files, self.incarnation, self.joined = _empty_disk(), 0, 0
             return

@@ -1,4 +1,4 @@
-"""The links between simulated nodes. They replace raft/transport/transport.py, and promise the same.
+"""The links between simulated nodes. They replace raft/transport/transport.py, and give the same guarantees.
 
 A connection delivers messages in order, and each at most once. When a connection is lost, both ends notice it, but
 not at the same time, and undelivered messages are dropped. Each pair of nodes has two *paths*, one for each
@@ -35,7 +35,7 @@ from oncekeeper.raft.messages import (
 
 IDLE_S = 1.6
 LOOK_S = 0.2
-WINDOW = 256  # undelivered messages at which a sender has no room
+WINDOW = 256  # with this many undelivered messages, a sender has no room for more
 REPEATED_SNAPSHOTS = 0.3  # the share of snapshot chunks that are delivered twice
 REPEATS = ((0.004, 0.03), (0.004, 0.03), (0.05, 0.03), (0.03, 0.4))
 """The share of messages that are delivered a second time, and how late at most. Each run uses one of these
@@ -127,7 +127,7 @@ class SimulatedConnection:
         if self.network.path(source.node_id, name).cut:
             return
         if not self.is_open[name]:
-            # An end that is not open yet calls pump() when it opens. One that is closed drops the messages.
+            # An end that is not open yet calls pump() when it opens. A closed end drops the messages.
             return
         now = self.network.scheduler.now
         messages = []

@@ -1,4 +1,5 @@
-"""One simulated node's access to the run's task log. Its writes may fail, and the node may die right after one."""
+"""One simulated node's access to the run's task log. Its writes may fail, and the node may die right after a
+write."""
 
 from __future__ import annotations
 

@@ -198,7 +198,7 @@ class Process:
 
 
 class SimulatedRecorder(NoRecorder):
-    """Tells the judge the node's proposals to the ledger, and their answers."""
+    """Reports the node's proposals to the judge, with the ledger's answers."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -245,8 +245,8 @@ class SimulatedRestoreNote:
 
 
 class WatchedReplica(Replica):
-    """A replica that tells waiting faults when the node proposes a heartbeat, and the judge what it has synced and
-    takes for committed."""
+    """A replica that reports to the simulation. It tells waiting faults when the node proposes a heartbeat. It
+    tells the judge which entries it has synced, and which it treats as committed."""
 
     def __init__(self, process: Process, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

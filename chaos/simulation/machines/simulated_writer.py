@@ -1,7 +1,8 @@
-"""The shared writer (node/writer/), and the way on which simulated programs reach the log through it.
+"""The shared writer (node/writer/), and how simulated programs reach the log through it.
 
-Real are the writer's round, the group commit, and what a program does after the answer. Simulated are the socket,
-the writer's end at any step, a writer that is so slow that programs give up, and a log that fails.
+The writer's round, the group commit, and what a program does after the answer are the real code. The socket is
+simulated, and so are the faults: the writer dies at any step, or is so slow that programs give up, or the log
+fails.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class _WriterDied(BaseException):
 
 class SimulatedWriter:
     def __init__(self, world: World, loop: ProcessLoop, seed: int) -> None:
-        self.random = Random(f"writer {seed}")  # dice of its own, so that other runs do not depend on it
+        # Its own random numbers, so that it does not change those of the rest of the run.
+        self.random = Random(f"writer {seed}")
         self.rounds = 0
         """How many rounds have begun, and not ended."""
         self._world = world

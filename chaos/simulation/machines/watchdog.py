@@ -16,8 +16,8 @@ STEP_CPU_S = 1.5
 
 
 class Hung(KeyboardInterrupt):
-    """Raised in the middle of the step. It is a KeyboardInterrupt, because asyncio tasks pass only few kinds of
-    errors on."""
+    """Raised in the middle of the step. It is a KeyboardInterrupt, because an asyncio task would catch most other
+    errors."""
 
 
 @contextlib.contextmanager

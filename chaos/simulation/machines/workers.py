@@ -100,7 +100,7 @@ class SimulatedWorker(MachineProcess):
         self._idle = list(range(1 if kind == "cpu" else THREADS))
         self._running = 0
         self._inside: Counter[tuple[str, str]] = Counter()
-        """How many tasks of each handler are inside the handler."""
+        """How many tasks are running now, by queue and handler."""
         self._started: set[TaskId] = set()
         """The tasks that are inside their handler."""
         self._over_ns = 0
@@ -143,7 +143,7 @@ class SimulatedWorker(MachineProcess):
     def take(self, message: Down) -> None:
         if isinstance(message, Stop):
             self.leaving = True
-        elif isinstance(message, Job):  # other messages cancel coroutines, which simulated ones ignore
+        elif isinstance(message, Job):  # simulated workers ignore messages that cancel coroutines
             self.tasks.extend((message, position) for position in range(len(message.work.bodies)))
         self._next()
 
@@ -225,7 +225,7 @@ class SimulatedWorker(MachineProcess):
         self._report(job, position, Ended.DONE, int((plan.before_s + plan.after_s) * 1e6) + 1)
 
     def _end(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
-        """Runs the rest of the handler. ``effect``: None if it raises."""
+        """Runs the rest of the handler. ``effect`` is None if the handler raises."""
         if (run := self.machine.world.run_owner) is not None:
             run(work, task_id, effect)
         elif effect is not None:

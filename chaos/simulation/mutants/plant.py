@@ -21,7 +21,8 @@ class Plant:
     what: str
     put_in: PutIn
     options: Mapping[str, Any] = field(default_factory=dict)
-    """The options (chaos/simulation/world.py) of the runs that find it. Empty: those of any run."""
+    """The options (chaos/simulation/world.py) that a run needs to find this bug. Empty: it needs no special
+    options."""
 
 
 class NoSuchText(Exception):

@@ -1,8 +1,8 @@
 """Bugs that are planted into the nodes' code. A run has one of them, and the simulator must find it.
 
-Each is a small change of the real code, like a mistake that a programmer could make. There are some for each thing
-that the judge checks, one for each kind of aimed fault, and one for each defect that the simulator has found in the
-product. If no seed finds a bug, the simulator is not good enough.
+Each is a small change of the real code, like a mistake that a programmer could make. There are some bugs for each
+rule that the judge checks, one for each kind of aimed fault, and one for each defect that the simulator has found
+in the product. If no seed finds a bug, the simulator is not good enough.
 """
 
 from __future__ import annotations

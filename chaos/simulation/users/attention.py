@@ -1,4 +1,5 @@
-"""What ``oncekeeper attention`` shows of stuck tasks in a simulated cluster, by the nodes' own code."""
+"""Finds the stuck tasks that ``oncekeeper attention`` would show in a simulated cluster. Uses the nodes' own
+code."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ class Attention:
         self._watches: dict[Node, StallWatch] = {}
 
     async def look(self) -> list[Stall]:
-        """Lets each node look once more, and returns what those that answer have found."""
+        """Lets each node search for stuck tasks once more. Returns the findings of the nodes that answer."""
         found: list[Stall] = []
         for name in list(self._clients.world.names):
             try:

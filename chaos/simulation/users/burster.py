@@ -17,7 +17,7 @@ PROGRAMS = 3
 
 
 class Burster:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it causes no new tasks after its work has ended
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
@@ -35,7 +35,8 @@ class Burster:
                 await self.clients.cancel(draw.choice(ids))
 
     async def _ids(self, each: int) -> list[TaskId]:
-        """Returns the ids of programs that take turns. Each counts up in a range of its own."""
+        """Returns task ids as if several programs took turns to submit. Each program counts up in its own range of
+        ids."""
         count = PROGRAMS * each
         try:
             answers = await self.clients.ask(lambda face: face.propose((AllocateIds(count),), 1500))
@@ -44,7 +45,7 @@ class Burster:
         return [answers[0].start + program * each + at for at in range(each) for program in range(PROGRAMS)]
 
     def _store(self, ids: list[TaskId]) -> None:
-        """Stores the tasks in one partition. Most have the same handler, and one may be there twice."""
+        """Stores the tasks in one partition. Most have the same handler, and one task may be stored twice."""
         world, draw = self.clients.world, self.random
         judge, wall_ms = world.judge, self.clients.loop.clock.wall_ms()
         partition, names = draw.randrange(PARTITIONS), draw.sample(self.clients.names, 2)
@@ -65,4 +66,4 @@ class Burster:
         """Does nothing: its tasks end like all others."""
 
     async def guard(self) -> None:
-        """Does nothing, as ``end``."""
+        """Does nothing, for the same reason as ``end``."""

@@ -13,16 +13,16 @@ from oncekeeper.raft.ledger import commands as c
 
 LOOK_S = 0.2
 PATIENCE_S = 0.3
-"""This client gives up dependents of failed tasks this long after the healing. Until then other clients may retry
-them."""
+"""This client cancels the dependents of failed tasks this long after the last fault is healed. Until then other
+clients may retry the failed tasks."""
 
 
 class ChainSubmitter:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it causes no new tasks after its work has ended
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
-        # Dice of its own, so that runs without this client do not depend on it.
+        # Its own random numbers, so that it does not change those of the rest of the run.
         self.random = Random(seed)
         self._submitted: list[Ids] = []
 
@@ -33,7 +33,7 @@ class ChainSubmitter:
             await asyncio.sleep(0.6 * draw.random())
 
     async def _submit(self) -> None:
-        """Submits tasks after some of the last ones."""
+        """Submits tasks that wait for some of the most recently submitted tasks."""
         draw, count = self.random, self.random.choice((1, 1, 2, 4))
         recent = self._submitted[-4:]
         before = draw.sample(recent, min(len(recent), draw.choice((0, 1, 1, 2))))
@@ -55,11 +55,11 @@ class ChainSubmitter:
         self._submitted.append(ids)
 
     async def end(self) -> None:
-        """Does nothing: ``guard`` ends what cannot go on."""
+        """Does nothing: ``guard`` cancels the blocked tasks."""
 
     async def guard(self) -> None:
-        """Cancels the dependents that ``attention`` shows as blocked, as a person would. If it misses one, the run
-        ends with an open task."""
+        """Cancels the dependents that ``attention`` shows as blocked, as a person would. If ``attention`` misses
+        one, the run ends with an open task."""
         world, attention = self.clients.world, Attention(self.clients, stall_ms=0)
         expected = world.judge.expected_dependents
         while True:

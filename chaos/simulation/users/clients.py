@@ -48,7 +48,7 @@ class Unreached(Exception):
 
 
 class SimulatedUser(Protocol):
-    """A client with a purpose of its own: chaos/simulation/users/planner.py,
+    """A client with a special job, such as those in chaos/simulation/users/planner.py,
     chaos/simulation/users/postponer.py."""
 
     @property
@@ -71,15 +71,15 @@ class Clients:
         self.random = world.random
         clock = SimulatedClock(world.scheduler, 1.0, EPOCH_MS)
         self.loop = ProcessLoop(world.scheduler, clock, 2, "client", world.judge.callback_raised)
-        # Use only short tasks in this case. A task that runs for seconds would stop its partition's position for
-        # longer than the ledger remembers tasks.
+        # Use only short tasks if a queue stays paused. A task that runs for seconds would stop its partition's
+        # position for longer than the ledger remembers tasks.
         self.names = QUICK if world.options.fault == LONG_PAUSE else NAMES
         self._may_pause_late = False
         self.busy = 0
         self._keys = 0
         self.people: list[SimulatedUser] = []
         self.writer: SimulatedWriter | None = None
-        """If the run has one, most single tasks go through it."""
+        """The shared writer. If the run has one, most single tasks go through it."""
 
     @property
     def quiet(self) -> bool:
@@ -226,7 +226,7 @@ class Clients:
             due_ms = self.loop.clock.wall_ms() + draw.randrange(200, 1500)
         batch = TaskBatch(queue="default", handler=name, ids=ids, bodies=(b"{}",) * count, due_ms=due_ms)
         if due_ms % 2:
-            # Due so late that it is kept in the log's store in any case.
+            # Without ``submitted_ms`` the delay looks very long, so the task goes to the store of delayed tasks.
             await self.append(msgspec.structs.replace(batch, then="enqueue" if due_ms % 4 == 1 else ""))
         else:
             await self.append(msgspec.structs.replace(batch, submitted_ms=self.loop.clock.wall_ms()))
@@ -297,7 +297,7 @@ class Clients:
         return self.random.choice(known) if known else None
 
     async def _cancel(self) -> None:
-        """Cancels tasks, half of them right after the submit, so that some cancels come in time."""
+        """Cancels a task. Usually chooses one that was just submitted, so that some cancels come in time."""
         recent = list(self.world.judge.history.submitted)[-4:]
         task_id = self.random.choice(recent) if recent and self.random.random() < 0.6 else self._some()
         if task_id is not None:
@@ -328,7 +328,8 @@ class Clients:
         self.world.judge.cancelled.discard(task_id)
 
         try:
-            # Do not use retry(), which first checks whether the task is dead. Here the ledger must refuse it.
+            # Do not use retry(), which first checks whether the task is dead. Here we want to test that the ledger
+            # itself refuses a wrong request.
             await self.ask(lambda face: revive(face, task_id, "client", timeout_ms=1500))
         except (Unreached, ApiError):  # the task was cancelled before it was stored, so there is no message
             return

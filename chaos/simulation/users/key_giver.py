@@ -11,15 +11,15 @@ from oncekeeper.raft.ledger import commands as c
 
 
 class KeyGiver:
-    quiet = True  # nothing that it does makes tasks
+    quiet = True  # it never causes new tasks
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
-        # Dice of its own, so that runs without this client do not depend on it.
+        # Its own random numbers, so that it does not change those of the rest of the run.
         self.random = Random(f"admin {seed}")
         self._keys: dict[str, bytes] = {}
-        """The digest of each person's key; empty if access was taken away. Leaves out people after a change whose
-        outcome is unknown."""
+        """The digest of each person's key; empty if access was taken away. A person is left out if the outcome of
+        the last change is unknown."""
 
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
@@ -39,7 +39,7 @@ class KeyGiver:
             await asyncio.sleep(0.2)
 
     async def guard(self) -> None:
-        """Does nothing: who has access keeps it."""
+        """Does nothing: people may keep their access after the run."""
 
     async def _put(self, name: str, digest: bytes) -> None:
         """Gives a key with this digest, or takes access away if it is empty."""

@@ -1,5 +1,5 @@
-"""Adds, replaces and removes nodes during a run, as `oncekeeper node add`, `replace` and `remove` do. Some of them
-observe, and votes are given and taken."""
+"""Adds, replaces and removes nodes during a run, as `oncekeeper node add`, `replace` and `remove` do. Some new
+nodes are observers. Also turns observers into voters, and voters into observers."""
 
 from __future__ import annotations
 
@@ -66,11 +66,12 @@ class MemberChanger:
         self.quiet = True
 
     def _tell_lost_nodes(self, index: int, members: Members) -> None:
-        """Does what docs/operate/cluster.md advises for a node that was away until all nodes that it knew had left
-        the cluster: it finds the others only if somebody writes the newest list into its ``cluster.json``."""
+        """Helps nodes that were away until all nodes that they knew had left the cluster. Such a node finds the
+        others only if somebody writes the newest list into its ``cluster.json``, as docs/operate/cluster.md
+        advises."""
         world = self._world
         lists = {name: world.lists.get(name, (0, dict.fromkeys(world.first))) for name in members.names}
-        # Nodes pass on what they have heard, so each finds the others if it knows one that does.
+        # Nodes pass on what they have heard, so a node is not lost if it knows a member that is not lost.
         lost = {name for name, (at, _) in lists.items() if at < index}
         while found := {name for name in lost if (lists[name][1].keys() & members.names) - lost}:
             lost -= found

@@ -1,7 +1,7 @@
 """A client that keeps a limited queue busy, with keys, delays, ``after``, cancels and retries.
 
-Some of its tasks wait for a rate of one an hour, so they do not end by themselves within a run. All other tasks
-must end nevertheless. Then this client checks that ``why`` names the limit and that ``attention`` raises no
+Some of its tasks have a rate limit of one start per hour, so they do not end by themselves within a run. All other
+tasks must end nevertheless. Then this client checks that ``why`` names the limit and that ``attention`` raises no
 alarm, and lifts the limit.
 """
 

@@ -1,4 +1,4 @@
-"""A person who pauses a queue for longer than the ledger remembers, while tasks are submitted to it."""
+"""A person who pauses a queue for longer than the ledger remembers ended tasks, while tasks are submitted to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ QUEUE = "shelf"
 
 
 class Pauser:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it causes no new tasks after its work has ended
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients

@@ -1,8 +1,9 @@
-"""Simulated people with schedules. Each puts one, changes, pauses and resumes it, fires it by hand, and deletes it.
+"""Simulated people with schedules. Each creates a schedule, changes, pauses and resumes it, fires it by hand, and
+deletes it.
 
 Their changes pass through node/operations/change_schedules.py, as those of the HTTP API do. When all faults are
-healed, each planner checks that its schedule has caught up. Then it deletes the schedule, because
-the run would never end.
+healed, each planner checks that its schedule has caught up. Then it deletes the schedule, because otherwise the run
+would never end.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ class Planner:
             await self._act(self.timetables.known.get(self.name))
 
     async def end(self) -> None:
-        """Checks that no firing is missing, and then deletes the schedule. Deletes it again if a late request
-        restores it."""
+        """Checks that no firing is missing. Afterwards ``guard`` deletes the schedule (or pauses it, if the code
+        declares it), and does so again if a late request restores it."""
         world, name = self.world, self.name
         while world.scheduler.now < world.healed_s + LOOK_S:
             await asyncio.sleep(LOOK_S)

@@ -1,4 +1,5 @@
-"""A client that submits tasks which kill their process, each a moment after innocent ones that share it."""
+"""A client that submits tasks which kill their process, each just after innocent tasks that run in the same
+process."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ POISONS_MAX = 3
 
 
 class Poisoner:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it causes no new tasks after its work has ended
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
@@ -23,7 +24,7 @@ class Poisoner:
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
         for _ in range(POISONS_MAX):
-            # Innocent tasks come also after the poison, so that its next attempt would meet some.
+            # Submit innocent tasks after the poison task, too, so that some are running during its next attempt.
             for name in (FRAIL, FRAIL, draw.choice(POISON), FRAIL, "wire", FRAIL, FRAIL):
                 if world.scheduler.now >= world.healed_s - 0.3:
                     return
@@ -36,4 +37,4 @@ class Poisoner:
         """Does nothing: a poison task becomes a dead letter, or stops crashing."""
 
     async def guard(self) -> None:
-        """Does nothing, as ``end``."""
+        """Does nothing, for the same reason as ``end``."""

@@ -2,7 +2,7 @@
 some.
 
 A reschedule goes to any node, through the same functions as in the HTTP API, and that node asks the others
-(chaos/simulation/machines/process.py). The answers decide when the task may start
+(chaos/simulation/machines/peers.py). The answers decide when the task may start
 (chaos/simulation/expected_starts.py).
 
 Some tasks are due in an hour, and are then moved to a time within the run, in which they must end. So if a node
@@ -26,13 +26,13 @@ from oncekeeper.raft.ledger import commands as c
 FAR_MS = 3_600_000
 HANDLERS = ("count", "post", "mail", "pay", "slow", "bad")
 SHORT_S, LONG_S = 2.0, 6.0
-"""How long a client waits for the answer to its reschedule. Some give up before there is one."""
+"""How long a client waits for the answer to its reschedule. Some clients give up before the answer comes."""
 AGAIN_S = 0.15
 NO_SUCH = "no such task"
 
 
 class Postponer:
-    quiet = True  # nothing that it did makes new tasks after its end
+    quiet = True  # it causes no new tasks after its work has ended
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
@@ -77,7 +77,7 @@ class Postponer:
                 await asyncio.sleep(AGAIN_S)
 
     async def guard(self) -> None:
-        """Does nothing: nothing can undo what it did."""
+        """Does nothing: no late request can undo what ``end`` did."""
 
     def _is_soon(self, task_id: TaskId) -> bool:
         due_ms = self.expected.exactly_ms(task_id)

@@ -1,5 +1,5 @@
 """Programs whose threads submit single tasks at the same moment, so that they meet in a round of the shared writer.
-Some have the same key, with the same arguments or with others."""
+Some tasks have the same key, with equal or with different arguments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class SharingPrograms:
 
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
-        # After a long burst the handler counts as busy, so that its keys leave their partitions.
+        # After a long burst the handler counts as busy, so its tasks with keys may be stored in other partitions
+        # than their keys would choose.
         for meetings in draw.sample((1, 1, draw.choice((1, 5))), 3):
             await asyncio.sleep(0.3 * world.healed_s * draw.random())
             handler = draw.choice(QUICK)
@@ -69,4 +70,4 @@ class SharingPrograms:
         """Does nothing: its tasks end like all others."""
 
     async def guard(self) -> None:
-        """Does nothing, as ``end``."""
+        """Does nothing, for the same reason as ``end``."""

@@ -11,10 +11,10 @@ REBOOT_S = 0.6
 
 
 def install_new_release(world: World, nodes: SimulatedNodes) -> None:
-    """Restart each node with the new release, in any order and at any time until the faults are over.
+    """Restarts each node with the new release, in any order and at any time until the faults are over.
 
-    Sometimes the first node goes back to the old release before the last one gets the new one. The operator is
-    in a hurry then and does not wait for it: its machine is still starting when the last node is upgraded.
+    Sometimes the first node goes back to the old release before the last one gets the new one. The operator then
+    does not wait for the first node, so that node is still starting when the last node is upgraded.
     """
     if not world.upgrades:
         return
