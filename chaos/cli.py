@@ -145,7 +145,7 @@ def _conclude(runs: list[Run], directory: Path, json: bool, **more: int) -> int:
 
 
 def _play(scenario: Scenario, plan: ScenarioPlan, directory: Path) -> Run:
-    """Plays a scenario, and writes its report; a skipped one has none."""
+    """Plays a scenario, and writes its report unless the scenario was skipped."""
     from oncekeeper.chaos.harness.toxiproxy import ToxiproxyFailed
     from oncekeeper.chaos.report import write_report
     from oncekeeper.chaos.scenarios.run import play
@@ -169,7 +169,7 @@ def _tell(run: Run) -> None:
 
 
 def print_runs(runs: list[Run]) -> None:
-    """The table of a suite."""
+    """Prints a table with one row for each run."""
     columns = (
         "#",
         "scenario",

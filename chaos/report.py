@@ -55,8 +55,8 @@ class TraceReport:
         return {"displayTimeUnit": "ms", "traceEvents": names + self._events}
 
     def _add(self, phase: str, group: str, track: str, name: str, t_ns: int, **more: Any) -> None:
-        """Adds an event. ``phase`` is one of the format: B and E begin and end a span of the track; b and e begin
-        and end one that may overlap with others; i and n are moments."""
+        """Adds an event. ``phase`` is a letter of the trace event format: B and E begin and end a span of the
+        track; b and e begin and end a span that may overlap with others; i and n are moments."""
         pid = self._groups.setdefault(group, len(self._groups) + 1)
         tid = self._tracks.setdefault((group, track), len(self._tracks) + 1)
         event = {"ph": phase, "cat": track, "name": name, "pid": pid, "tid": tid, "ts": t_ns / 1000}
@@ -111,5 +111,5 @@ class TraceReport:
 
 
 def _local(name: str) -> dict[str, str]:
-    """An id that tells apart the overlapping spans of one group."""
+    """Returns an id by which viewers distinguish the overlapping spans of one group."""
     return {"local": name}

@@ -1,5 +1,5 @@
-"""Faults with their healers. A healer always runs: also after an error, after Ctrl-C, and if another healer
-fails."""
+"""Faults, each with a *healer*: the function that undoes it. A healer always runs: also after an error, after
+Ctrl-C, and if another healer fails."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Fault:
 
 
 class Faults:
-    """Strikes and heals faults, and records them."""
+    """Starts (*strikes*) and ends (*heals*) faults, and records both in the history."""
 
     def __init__(self, history: History) -> None:
         self._history = history
@@ -55,7 +55,7 @@ class Faults:
 
     @contextmanager
     def standing(self, fault: Fault) -> Iterator[int]:
-        """Lets the fault last for a block. Yields the time of the strike."""
+        """Strikes the fault, and heals it at the end of the ``with`` block. Yields the time of the strike."""
         try:
             yield self.strike(fault)
         finally:

@@ -43,7 +43,7 @@ def start_cpu(number: int, sent_ns: int) -> None:
 
 
 def find_effect(path: Path, number: int) -> bool:
-    """Whether the file has the record of ``number``. It only counts where a record can begin."""
+    """Whether the file has the record of ``number``. A match counts only if it starts at a record's boundary."""
     record = NUMBER.pack(number)
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:

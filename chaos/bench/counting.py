@@ -19,7 +19,7 @@ def effects() -> int:
 
 
 def starts(skip: int = 0) -> list[tuple[int, int, int]]:
-    """Returns (number, submitted_ns, started_ns) for all tasks that have started, without the first ones."""
+    """Returns (number, submitted_ns, started_ns) for all tasks that have started, except the first ``skip``."""
     path = home() / STARTS
     if not path.exists():
         return []

@@ -22,8 +22,8 @@ def latency(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
 
 
 def start_times(plan: BenchPlan, task: Submitter[[int, int], None]) -> tuple[list[float], list[float]]:
-    """Submits single tasks steadily, and returns the milliseconds until each has started, and those of ``submit``
-    alone. The first include the second, with its fsync."""
+    """Submits single tasks steadily. Returns two lists of milliseconds: from each submit to the task's start, and
+    how long each call of ``submit`` took. The first time includes ``submit`` and its fsync."""
     before = starts_so_far()
     warm = plan.latency_per_s // 4
     count = warm + int(plan.latency_s * plan.latency_per_s)

@@ -19,7 +19,8 @@ class BenchRow:
     group: str = ""  # the name for --only
 
     def document(self) -> dict[str, Any]:
-        """Returns the row for ``--json``. ``reach`` and ``met`` are empty: programs of release 0.1.0 read them."""
+        """Returns the row for ``--json``. ``reach`` and ``met`` are always empty. They exist because programs
+        written for release 0.1.0 read them."""
         return {**asdict(self), "reach": "", "met": None}
 
 
@@ -64,7 +65,7 @@ def quick(plan: BenchPlan) -> dict[str, Any]:
 
 
 def percentile(samples: Sequence[float], part: float) -> float:
-    """Returns the percentile of the samples (nearest rank); not a number if there are none."""
+    """Returns the percentile of the samples (nearest rank); NaN if there are none."""
     ordered = sorted(samples)
     if not ordered:
         return float("nan")

@@ -25,7 +25,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 
 BATCH = 1_000
 LOOKUPS = 300
-# one of this many tasks is still open, because a set without gaps would be one interval and need no memory
+# Of this many tasks, one is left unexecuted, because a set without gaps would be one interval and need no memory.
 HOLE_EACH = 50_000
 KEYED_DAY_MS = 24 * 3600 * 1000
 

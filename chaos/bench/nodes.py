@@ -1,6 +1,6 @@
 """The nodes that the benchmarks measure.
 
-No supervisor runs them. It would wait longer each time before it restarts a node that was killed, and the
+No supervisor runs them. A supervisor would wait longer each time before it restarts a node that was killed, and the
 benchmarks would measure that pause.
 """
 

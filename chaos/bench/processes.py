@@ -105,7 +105,8 @@ def machine_cpu_s() -> float:
 
 
 def machine_written() -> int:
-    """Returns the bytes that were written to the machine's disks. Partitions and volumes do not count again."""
+    """Returns the bytes that were written to the machine's disks. Counts only whole disks, because their partitions
+    and volumes would count the same bytes again."""
     disks = Path("/sys/block").glob("*/device")
     return sum(int(disk.with_name("stat").read_text().split()[6]) * 512 for disk in disks)
 

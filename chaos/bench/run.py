@@ -48,7 +48,7 @@ REPLACED = {
     "delays": "latency",
     "leave": "failover",
 }
-"""The groups that only release 107214b7 has, each with the nearest one of today."""
+"""Maps each group that only release 107214b7 has to the most similar group that exists now."""
 FORMAT = 2
 
 

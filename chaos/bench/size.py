@@ -1,5 +1,5 @@
 """Measures what a task costs: processor time, disk and network. docs/operate/sizing.md says how to choose machines
-by it."""
+from these figures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from oncekeeper.chaos.bench.processes import cpu_by_kind, kinds
 from oncekeeper.chaos.bench.throughput import Throughput
 
 SINGLE_PER_S = 25
-"""So few that each task has its own rounds of Raft, also on a busy machine."""
+"""This rate is so low that no two tasks share a round of Raft, even on a busy machine."""
 SINGLE_S = 8.0
 
 

@@ -1,4 +1,4 @@
-"""Measures how many tasks that do nothing run in a second, from ``submit_many`` to the last settlement."""
+"""Measures how many no-op tasks run per second, from ``submit_many`` to the last settlement."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ class Throughput:
 
 def throughput(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
     runs = Throughput(nodes)
-    runs.run(bench_app.rerun, max(1, plan.tasks // 10))  # warm up: all rounds shall have the same conditions
+    # Warm up, so that all rounds have the same conditions.
+    runs.run(bench_app.rerun, max(1, plan.tasks // 10))
     rows = []
     for what, task, divisor in NO_OPS:
         count = max(1, plan.tasks // divisor)

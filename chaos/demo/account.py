@@ -91,5 +91,5 @@ def count_receipts(outcome: DemoResult, shop: Path, wanted: Sequence[Order]) -> 
     sent = Counter(path.read_text().splitlines() if path.exists() else ())
     due = {f"{order['order_id']} {order['customer']}" for order in wanted}
     outcome.lost += sum(sent[line] == 0 for line in due)
-    # The same for a receipt without an order.
+    # A receipt without an order counts as an effect that happened too often.
     outcome.twice += sum(count - (line in due) for line, count in sent.items())

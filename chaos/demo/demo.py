@@ -8,7 +8,7 @@ Each of these faults happens once:
 - A worker is killed after it wrote a receipt: the receipt was sent.
 - The leader (the whole node) is killed when a third of the orders is charged.
 
-Each fault makes tasks suspects. The demo shows the evidence that settled them.
+Each fault turns some tasks into suspects. The demo shows the evidence that settled them.
 
 ``failover_ms`` is the time from the leader's death until a task was settled under the next leader. To measure it,
 the two other nodes are asked every few milliseconds. The time ends when one of them knows a leader of a later term,
@@ -63,12 +63,13 @@ NODES = 3
 SUBMIT_TASKS = 2_000
 RECEIPT_EACH = 100  # one receipt for this many orders
 LOOK_S = 0.02
-STATUS_S = 0.3  # between two questions for the status, each of which makes work for all nodes
+STATUS_S = 0.3  # the pause between two status requests, because each makes work for all nodes
 FAILOVER_LOOK_S = 0.005
 FAILOVER_S_MAX = 30.0
 SPARE_ORDERS, SPARE_S = 12, 0.5
 """The surviving nodes may have finished their tasks before the leader is killed. So some orders are kept back, one
-for each partition. While nothing is settled under the next leader, one of them is submitted after each pause."""
+for each partition. Until a task is settled under the next leader, the demo submits one of these orders every
+SPARE_S seconds."""
 # If there is no progress for this long, something is wrong. There is no limit for the whole demo, because that
 # depends on the machine.
 STALL_S_MAX = 30.0
@@ -252,7 +253,7 @@ class Demo:
             time.sleep(LOOK_S)
 
     def _kill_caught(self) -> dict[str, int]:
-        """Kills the workers that wait to be killed, and returns them by their places."""
+        """Kills the workers that wait to be killed, and returns their pids by the place where each waited."""
         found = caught(self._shop)
         for pid in found.values():
             with suppress(ProcessLookupError):  # it has died with the leader

@@ -1,8 +1,8 @@
-"""Runs the nodes of a cluster as child processes, asks them, and waits for them. Benchmarks, fault scenarios and
-tests add only what is their own.
+"""Runs the nodes of a cluster as child processes, sends them requests, and waits for them. Benchmarks, fault
+scenarios and tests all build on this class.
 
-There is no supervisor: a node that died stays dead until the caller starts it again. Each process is known by its
-handle, never by a name, and the kernel kills it when our own process ends.
+There is no supervisor: a node that died stays dead until the caller starts it again. We keep a handle of each
+process, and never search for one by name. The kernel kills the nodes when our own process ends.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ class NodeProcesses:
         self.processes[node].send_signal(number)
 
     def first_to_end(self, *nodes: str, seconds: float = 0.0) -> tuple[str, int]:
-        """Waits until one of these nodes, or of all, has ended without our doing. Returns it and its exit code."""
+        """Waits until one of these nodes (by default any node) has ended by itself. Returns its name and exit
+        code."""
 
         def dead() -> str | None:
             return next((each for each in nodes or tuple(self.processes) if not self.is_running(each)), None)
@@ -143,14 +144,14 @@ class NodeProcesses:
         return {node: (str(one["role"]), int(one["term"])) for node, one in found.items() if one}
 
     def all_take_work(self, *nodes: str) -> bool:
-        """Whether these nodes take work, or all that were started."""
+        """Whether all of these nodes take work (by default all nodes that were started)."""
         answers = (self.ask(node, "/v1/node") for node in nodes or tuple(self.processes))
         return all(each and each["takes_work"] for each in answers)
 
     # --- waiting ------------------------------------------------------------------------------------------------
 
     def leader(self, among: tuple[str, ...] = ()) -> str:
-        """Waits until a node reports to be the leader. Of several, returns the one with the latest term."""
+        """Waits until a node reports that it is the leader. If several do, returns the one with the latest term."""
 
         def look() -> str | None:
             led = [
@@ -163,7 +164,8 @@ class NodeProcesses:
         return eventually("a leader", look, self.wait_s)
 
     def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
-        """Waits until these nodes take work, or all that were started. Fails at once if one of them has ended."""
+        """Waits until these nodes (by default all that were started) take work. Fails at once if one of them has
+        ended."""
         wanted = nodes or tuple(self.processes)
 
         def are_up() -> bool:

@@ -56,7 +56,7 @@ def read_positions(cluster: ClusterDirectory) -> list[tuple[int, int]]:
 
 @dataclass(frozen=True)
 class Target:
-    """The application that the nodes run: our own, or a user's one that is wrapped."""
+    """The application that the nodes run: our own, or a user's, whose handlers are then wrapped."""
 
     app: str = OWN_APP
     app_dir: Path = ROOT
@@ -125,7 +125,7 @@ class Nodes(NodeProcesses):
             self.start(*dead)
 
     def died(self, *nodes: str, seconds: float = WAIT_S) -> str:
-        """Waits until one of these nodes has been killed by itself or by a handler, and returns its name."""
+        """Waits until one of these nodes has killed itself or was killed by a handler, and returns its name."""
         return self.first_to_end(*nodes, seconds=seconds)[0]
 
     def witness_path(self, node: str) -> Path:
@@ -156,13 +156,14 @@ class Nodes(NodeProcesses):
         return tuple(node for node in self.names if node != leader)
 
     def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
-        """By default only for those that run, because a fault may have ended a node."""
+        """Waits until the nodes take work. By default waits only for running nodes, because a fault may have ended
+        a node."""
         super().wait_up(*(nodes or self.running()), seconds=seconds)
 
     # --- faults -----------------------------------------------------------------------------------------------
 
     def killed(self, *nodes: str) -> Fault:
-        """Kills nodes with SIGKILL. To heal it, they are started again."""
+        """Returns a fault that kills nodes with SIGKILL. Healing starts them again."""
 
         def strike() -> None:
             self.kill(*(node for node in nodes if self.is_running(node)))

@@ -120,19 +120,19 @@ class Toxiproxy:
         from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
         try:
-            # A proxy of the environment must not get requests for this machine.
+            # If the environment names an HTTP proxy, do not send these local requests through it.
             answer = getattr(self._api, method.lower())(
                 path, json=body, timeout=CALL_S, proxies={"no_proxy": "127.0.0.1"}
             )
             answer.raise_for_status()
-        except (OSError, InvalidToxic, NotFound, ProxyExists) as error:  # those of requests are OSErrors
+        except (OSError, InvalidToxic, NotFound, ProxyExists) as error:  # `requests` raises OSErrors
             raise ToxiproxyFailed(f"{method} {path}: {error!r}") from error
         return answer.json() if answer.content else None
 
     def proxy(self, name: str, upstream: str) -> Proxy:
         """Makes a proxy for ``upstream`` ("HOST:PORT"), which listens on a port of its own."""
-        # Not a port that the kernel chooses: it could give it to an outgoing connection while ``heal`` makes the
-        # proxy anew.
+        # Do not let the kernel choose the port. It could give such a port to an outgoing connection while ``heal``
+        # recreates the proxy.
         (port,) = free_ports(1)
         made = self.call(
             "POST", "/proxies", {"name": name, "listen": f"127.0.0.1:{port}", "upstream": upstream}

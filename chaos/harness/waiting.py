@@ -10,7 +10,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 WAIT_S = 120.0
-"""Far more than anything takes on a quiet machine. A busy one may need it."""
+"""Far longer than anything takes on a quiet machine, because a busy machine may be very slow."""
 
 
 class NotInTime(AssertionError):
@@ -29,7 +29,7 @@ def eventually(what: str, look: Callable[[], T | None], seconds: float = WAIT_S,
 
 
 async def eventually_async(what: str, look: Callable[[], T | None], seconds: float = WAIT_S) -> T:
-    """The same for a condition that the running event loop brings about."""
+    """Like ``eventually``, but lets the event loop run meanwhile, for conditions that depend on the loop."""
     began = time.monotonic()
     while not (seen := look()):
         _waited(began, seconds, what, seen)
@@ -38,7 +38,7 @@ async def eventually_async(what: str, look: Callable[[], T | None], seconds: flo
 
 
 def _waited(began: float, seconds: float, what: str, seen: object) -> float:
-    """Returns the seconds since ``began``. Raises NotInTime if they are too many."""
+    """Returns the seconds since ``began``. Raises NotInTime if more than ``seconds`` have passed."""
     waited = time.monotonic() - began
     if waited > seconds:
         raise NotInTime(f"not within {seconds:g} s: {what}; seen last: {seen!r}")

@@ -146,6 +146,6 @@ def judge(history: History) -> list[InvariantResult]:
 
 
 def violations(history: History, checkers: tuple[Checker, ...] = ALL) -> dict[str, list[str]]:
-    """Returns what each checker found, without those that found nothing."""
+    """Returns the findings by the checker's name. Checkers that found nothing are left out."""
     found = {checker.__name__: checker(history) for checker in checkers}
     return {name: wrong for name, wrong in found.items() if wrong}

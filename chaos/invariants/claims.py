@@ -15,8 +15,8 @@ MS = 1_000_000
 
 
 def claims_and_settles_are_linear(history: History) -> list[str]:
-    """3 and 9: every decision is allowed in the state that the earlier ones made. Fences grow. Suspects only run
-    again if evidence allows it."""
+    """3 and 9: every decision is allowed in the state that the earlier decisions produced. Fences grow. Suspects
+    only run again if evidence allows it."""
     wrong = []
     for life in lives(history).values():
         wrong += life.wrong
@@ -57,7 +57,7 @@ def starts_follow_their_claims(history: History) -> list[str]:
     for start in history.starts:
         claim = heard.get((start.id, start.fence))
         if claim is None or not start.t_ns:
-            continue  # the time of the grant is unknown; another checker makes sure that there was one
+            continue  # the time of the grant is unknown; another checker makes sure that there was a grant
         if start.t_ns < claim.returned_ns:
             wrong.append(
                 f"{id_text(start.id)}: started {(claim.returned_ns - start.t_ns) / MS:.1f} ms before "
@@ -115,7 +115,8 @@ def leases_end_before_their_sessions_lapse(history: History) -> list[str]:
 def late_effects(history: History) -> list[tuple[TaskId, int, int]]:
     """Returns (id, fence, how late in ns) for every effect that came after its claim had become a suspect.
 
-    It does harm only if the suspect was closed before. Otherwise the evidence may still find it."""
+    Such an effect does harm only if the suspect was already closed. Otherwise testimony or a check may still find
+    the effect."""
     return _effects_after(history, h.Suspected)
 
 

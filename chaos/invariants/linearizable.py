@@ -2,12 +2,12 @@
 
 Operations are linearizable if all of them can be put into one order so that each takes effect between its call and
 its return, and all answers are right (Herlihy and Wing, "Linearizability", 1990). Usually one must search for such
-an order, which takes exponential time. But Raft promises that it is the order of the log. So two fast checks are
-enough, and they are stricter than a search:
+an order, which takes exponential time. But Raft promises that the order of its log is such an order. So two fast
+checks are enough, and they are stricter than a search:
 
 - Each answer must be right for the state that the log had produced at that index. The model for this is in
   chaos/invariants/task_life.py.
-- If an operation was answered before another one was called, it must be before it in the log.
+- If an operation was answered before another one was called, it must come first in the log.
 
 Operations without an answer are left out. If they had an effect, it is in the log.
 """
@@ -33,7 +33,7 @@ _FITS: Mapping[Outcome, tuple[LifeStage, ...]] = {
     Outcome.STALE: (LifeStage.NEW, LifeStage.WAITING, LifeStage.CLAIMED),
     Outcome.NEW: (LifeStage.NEW, LifeStage.WAITING),
     Outcome.UNALLOCATED: (LifeStage.NEW,),
-    Outcome.LIMITED: tuple(LifeStage),  # it may only mean that the node did not know the present limits
+    Outcome.LIMITED: tuple(LifeStage),  # any state: the node may just not have known the present limits
 }
 """The states in which a task may be if the ledger gives this answer without changing anything."""
 
@@ -79,8 +79,7 @@ def answers_fit_the_log(history: History) -> list[str]:
         if each.outcome is None or not each.index:
             continue
         if history.forgets and each.kind in ("CANCEL", "REVIVE", "HOLD"):
-            # the ledger may have forgotten a dead or cancelled task and treat it as new, but the model forgets
-            # nothing
+            # The ledger may have forgotten a dead or cancelled task, and treat it as new. The model never forgets.
             continue
         life = known.get(each.id)
         standings = life.at(each.index) if life is not None else [UNTOUCHED]
@@ -98,7 +97,7 @@ def _fits(
     asked: h.Operation, standings: list[Standing], sessions: Sessions, settled: set[tuple[int, TaskId, int]]
 ) -> bool:
     """Whether the answer is right. ``standings``: the task's states before, during and after the entry that gave
-    it."""
+    the answer."""
     outcome = asked.outcome
     assert outcome is not None
     under = (asked.fence, asked.session)
@@ -126,7 +125,7 @@ def _fits(
 
 
 def the_log_keeps_the_order_of_time(history: History) -> list[str]:
-    """3: an operation that was answered before another one was called is before it in the log."""
+    """3: an operation that was answered before another one was called comes first in the log."""
     # All operations of a proposal were called and answered together. A decision has the time at which a node first
     # applied it, which is between the call and any answer.
     moments = {

@@ -2,7 +2,7 @@
 
 chaos/invariants/linearizable.py needs that index. Without it, we search for an order of each task's operations, as
 Wing and Gong do ("Testing and Verifying Concurrent Objects", 1993). Each operation must take effect between its
-call and its return. A decision that no answer tells of took effect at some time before it was first seen.
+call and its return. If a decision appears in no answer, we only know that it took effect before it was first seen.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.raft.ledger.commands import Outcome, Result, Verdict
 
 STEPS_MAX = 200_000
-"""For one task. The search can take exponential time."""
+"""The most steps of the search for one task. A limit is needed because the search can take exponential time."""
 _NEVER = 1 << 63
 _MAY_START = (LifeStage.NEW, LifeStage.WAITING)
 _SHOWS = {
@@ -46,8 +46,8 @@ class _Timed(NamedTuple):
 
 
 def answers_without_indexes_have_an_order(history: History) -> list[str]:
-    """3: the claims and settles of each task have an order in which all answers are right. Says so if it cannot
-    find that out."""
+    """3: the claims and settles of each task have an order in which all answers are right. A task for which the
+    search cannot decide this is reported, too."""
     if any(each.index for each in history.operations):
         return []
     by_id: dict[TaskId, list[_Timed]] = defaultdict(list)
@@ -66,7 +66,8 @@ def answers_without_indexes_have_an_order(history: History) -> list[str]:
 
 
 def _search(events: Sequence[_Timed]) -> str:
-    """Returns what is wrong, or "" if there is an order. A set of events is a number with a bit for each."""
+    """Returns what is wrong, or "" if there is an order. Sets of events are bit masks, with one bit for each
+    event."""
     for _, _, event in events:
         if isinstance(event, h.Operation) and event.kind not in ("CLAIM", "SETTLE"):
             return f"cannot be judged: the answer to {event.kind} lacks its index"

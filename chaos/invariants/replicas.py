@@ -71,7 +71,7 @@ def memory_is_bounded(history: History) -> list[str]:
 
 
 def counters_are_true(history: History) -> list[str]:
-    """14: the numbers that people see are those of what happened."""
+    """14: the counts that people see match what happened."""
     if history.counted is None:
         return []
     states = [life.state for life in lives(history).values()]

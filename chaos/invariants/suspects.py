@@ -12,7 +12,7 @@ from oncekeeper.raft.ledger.commands import Fact
 
 
 def one_testimony_each(history: History) -> list[str]:
-    """9: testimony closes a suspect only once, and after "started" there is never "never started"."""
+    """9: testimony closes a suspect only once, and never says both "started" and "never started"."""
     wrong = []
     words: dict[tuple[TaskId, int], list[Fact]] = defaultdict(list)
     for each in history.decisions:

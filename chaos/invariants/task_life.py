@@ -51,12 +51,12 @@ UNTOUCHED = Standing(0, LifeStage.NEW)
 
 @dataclass
 class TaskLife:
-    """Follows one task through all decisions, and collects in ``wrong`` those that were not allowed."""
+    """Follows one task through all decisions, and collects the forbidden decisions in ``wrong``."""
 
     id: TaskId
     forgets: bool = False
-    """Whether the ledger may forget the task's attempts, and that it was executed, dead or cancelled. Even then it
-    must not start again."""
+    """Whether the ledger may forget the task: its attempts, and that it was executed, dead or cancelled. A
+    forgotten task must still not start again."""
     state: LifeStage = LifeStage.NEW
     fence: int = 0
     session: int = 0
@@ -66,7 +66,7 @@ class TaskLife:
     standings: list[Standing] = field(default_factory=list)
     # How often it was allowed to run again, after an attempt that failed or may have taken effect.
     reruns: int = 0
-    # How many of these reruns a check, a policy or a person allowed, and not a worker's report.
+    # How many of these reruns were allowed by a check, a policy or a person, rather than by a worker's report.
     rulings: int = 0
     revivals: int = 0
     by: str = ""  # what closed the task, if a ruling did
@@ -101,8 +101,8 @@ class TaskLife:
                     self._bad(decision, "is no suspect")
                 self._ruled(index, verdict, by)
             case h.Cancelled() if self.forgets and self.state is LifeStage.EXECUTED:
-                # the ledger has forgotten the task, so it may be cancelled like a new one; but it must not start
-                # again
+                # The ledger has forgotten the task, so it accepts a cancel as for a new task. The task must still
+                # not start again.
                 return
             case h.Cancelled():
                 if self.state not in (LifeStage.NEW, LifeStage.WAITING) and not self._may_be_forgotten:

@@ -76,8 +76,8 @@ def _allowed(life: TaskLife, policy: str) -> tuple[int, int]:
 
 
 def _permitted(life: TaskLife, policy: str) -> int:
-    """Returns how many additional effects were allowed. With "rerun" there may be one for each attempt that did not
-    succeed. With "hold" only a person can allow one."""
+    """Returns how many additional effects were allowed. With "rerun", each attempt that did not succeed may add an
+    effect. With "hold", only a person can allow another effect."""
     return {"rerun": life.reruns, "hold": life.rulings}.get(policy, 0)
 
 
@@ -85,7 +85,7 @@ def failed_attempts_took_no_effect(history: History) -> list[str]:
     """2: an attempt that was reported as failed, or as never started, had no effect.
 
     This is true because the handlers of the fault suite and of the simulator only raise before their effect. Tasks
-    with "rerun" are left out: they are reported as failed also if their worker died after the effect.
+    with "rerun" are left out: they are reported as failed even if their worker died after the effect.
     """
     failed = {
         (each.id, each.fence)

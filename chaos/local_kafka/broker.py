@@ -2,12 +2,12 @@
 
 A broker is a Java process that is also its own controller (KRaft). A few lines of Python start it: they lock the
 broker's lock file, write their pid into it, and then *become* Java (exec). So the Java process keeps the lock as
-long as it lives. By the lock any process can find out whether the broker runs, without searching for processes by
-name. ``oncekeeper.node.cluster.locks`` does the same for nodes.
+long as it lives. Any process can test the lock to find out whether the broker runs, without searching for processes
+by name. ``oncekeeper.node.cluster.locks`` does the same for nodes.
 
-An *attached* broker is killed by the kernel when the process that started it ends. Linux actually does this when
-the *thread* ends that started it. So each broker is started by a thread of its own, which waits until the broker
-has ended.
+An *attached* broker is killed by the kernel when the process that started it ends. Linux actually does this as soon
+as the *thread* that started the broker has ended. So each broker is started by a thread of its own, which waits
+until the broker has ended.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Broker:
 
     @property
     def up(self) -> bool:
-        """Whether the broker's process lives. It may still not answer."""
+        """Whether the broker's process lives. The broker may not answer yet, even if its process lives."""
         return is_held(self.lock)
 
     @property
@@ -120,7 +120,7 @@ class Broker:
     # --- start ---
 
     def start(self, *, attached: bool = True, wait: bool = True, timeout_s: float = START_S_MAX) -> None:
-        """Starts the broker. ``wait``: waits until the broker answers and knows that it is alive itself. Raises
+        """Starts the broker. ``wait``: waits until the broker answers and lists itself as alive. Raises
         KafkaError."""
         if self.up:
             raise Locked(
@@ -283,9 +283,9 @@ class Kafka:
         settings: Mapping[str, str] | None = None,
         version: str = "",
     ) -> Self:
-        """Creates the directory. ``port`` 0 means free ports. ``listeners``: names and protocols of others than
-        PLAIN. ``settings`` are added to those of the brokers. ``version``: of Kafka; by default the one at hand.
-        Raises KafkaError."""
+        """Creates the directory. ``port`` 0 means free ports. ``listeners``: the names and protocols of additional
+        listeners. ``settings`` are added to the brokers' settings. ``version``: Kafka's version; by default the one
+        that ``get_jars`` finds. Raises KafkaError."""
         if directory.exists() and not directory.is_dir():
             raise KafkaError(f"{directory}: is a file; name a directory")
         if directory.exists() and any(directory.iterdir()):
@@ -321,8 +321,8 @@ class Kafka:
         return [each for each in self.brokers.values() if each.up]
 
     def start(self, *, attached: bool = True, timeout_s: float = START_S_MAX) -> None:
-        """Starts all brokers that do not run, and waits until each knows all others. If that fails, stops those
-        that it started."""
+        """Starts all brokers that do not run, and waits until each knows all others. If that fails, kills the
+        brokers that this call started."""
         with hold_lock(self.dir / "starting.lock", f"another start of the brokers of {self.dir}"):
             down = [each for each in self.brokers.values() if not each.up]
             deadline = time.monotonic() + timeout_s
@@ -346,8 +346,8 @@ class Kafka:
             if not each.up:
                 continue
             # A broker that shuts down first asks the controllers. If there is no majority of them left, it waits
-            # for minutes. So kill it soon then. Nothing is lost, because the kernel has what the broker has
-            # written.
+            # for minutes. So in that case kill the broker at once. Nothing is lost, because the kernel has what the
+            # broker has written.
             left = len(self.brokers) - position
             if left > len(self.brokers) // 2:
                 if not each.stop(timeout_s):
@@ -365,8 +365,8 @@ class Kafka:
 
 
 def started(directory: Path, **options: Any) -> Kafka:
-    """Creates brokers in a new directory below this one, and starts them on free ports. They end with this process
-    at the latest. ``options`` are those of ``Kafka.create``."""
+    """Creates brokers in a new directory below this one, and starts them on free ports. The brokers end when this
+    process ends, unless they are stopped earlier. ``options`` are those of ``Kafka.create``."""
     for left in reversed(range(STARTS)):
         kafka = Kafka.create(directory / f"kafka{STARTS - 1 - left or ''}", **options)
         try:

@@ -179,7 +179,7 @@ def _document(kafka: Kafka) -> dict[str, Any]:
 
     rows = []
     for each in kafka.brokers.values():
-        # A broker is ready when it knows that it is alive itself.
+        # A broker is ready when it lists itself as alive.
         answers = each.up and each.number in each.alive()
         rows.append(
             {

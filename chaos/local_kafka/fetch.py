@@ -2,7 +2,7 @@
 them into the cache.
 
 This module imports only the standard library, and nothing of this project, because ``tools/get-kafka`` runs this
-file before the virtual environment exists. Of Kafka we need only the jars, because a broker is a Java program.
+file before the virtual environment exists. We need only Kafka's jars, because a broker is a Java program.
 
 The jars are first downloaded into a directory beside the cache, which is renamed when it is complete. So an
 interrupted download never looks like a complete one. If two downloads run at the same time, the later one is
@@ -29,7 +29,7 @@ VERSION_MIN = (4, 0)  # the first version in which the group protocol of KIP-848
 JAVA_MIN = 17
 VARIABLES = ("ONCEKEEPER_KAFKA", "KAFKA_HOME")
 FETCH_S_MAX = 900
-# A broker does not start without these jars. They are checked because a registry once lacked one of them.
+# A broker does not start without these jars. We check for them because a Maven registry may be incomplete.
 NEEDED = (
     f"kafka_{SCALA}-{{version}}.jar",
     "kafka-server-{version}.jar",
@@ -66,7 +66,8 @@ def cache_path(version: str = VERSION) -> Path:
 
 def get_jars(say: Callable[[str], None], version: str = "") -> Path:
     """Returns the directory with the jars, and downloads them if there are none. Calls ``say`` before steps that
-    take long. With ``version`` it is exactly that Kafka, whatever the environment names. Raises NoKafka."""
+    take long. With ``version``, returns exactly that version, and ignores the environment variables. Raises
+    NoKafka."""
     if not version:
         return find_jars() or _fetch(say, VERSION)
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", version):

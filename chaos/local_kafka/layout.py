@@ -63,10 +63,10 @@ class KafkaPlan(msgspec.Struct, frozen=True):
     cluster_id: str
     brokers: dict[int, BrokerPlan]
     listeners: dict[str, str] = {}
-    """The protocols of other listeners than PLAIN and CONTROLLER, which tests use."""
+    """The protocol of each listener besides PLAIN and CONTROLLER. Tests use such listeners."""
     settings: dict[str, str] = {}
     version: str = ""
-    """The version of Kafka, if it must be a certain one."""
+    """The version of Kafka, if a specific version is required."""
 
 
 def kafka_uuid() -> str:
@@ -81,8 +81,8 @@ def kafka_uuid() -> str:
 def make_plan(
     brokers: int, port: int, listeners: Mapping[str, str], settings: Mapping[str, str], version: str = ""
 ) -> KafkaPlan:
-    """Makes a plan. ``port`` is that of the first broker, and the others get the next ones; 0 means free ports. All
-    other ports are free ones."""
+    """Makes a plan. The first broker listens for clients at ``port``, and the others at the following ports; 0
+    means any free ports. All other listeners get free ports."""
     if brokers not in BROKERS:
         raise KafkaError(f"brokers={brokers} must be {' or '.join(map(str, BROKERS))}")
     names = [PLAIN, CONTROLLER, *listeners]
@@ -157,7 +157,8 @@ def properties(plan: KafkaPlan, number: int, data: Path) -> str:
 
 
 def _escaped(value: str) -> str:
-    """Escapes a value for java.util.Properties: other characters than Latin ones become UTF-16 escapes."""
+    """Escapes a value for java.util.Properties: backslashes, and all characters that are not printable ASCII,
+    become UTF-16 escapes."""
     units = value.encode("utf-16-be")
     codes = [int.from_bytes(units[at : at + 2]) for at in range(0, len(units), 2)]
     return "".join(chr(code) if 0x20 <= code < 0x7F and code != 0x5C else f"\\u{code:04x}" for code in codes)

@@ -1,9 +1,9 @@
-"""A task log for a trial, which is a run of the demo or the bench. It is the embedded log, in PostgreSQL, or on
-Kafka, with a new broker or an existing one.
+"""A task log for a trial, which is a run of the demo or the bench. The log is embedded, in PostgreSQL, or on Kafka.
+For Kafka, the trial starts a new broker or uses an existing one.
 
-A new broker has its data in the trial's directory. It can be killed and restarted, and ends with the trial. On an
-existing broker, a trial without a prefix makes up a new one, and deletes its topics at the end. In PostgreSQL, a
-trial has a schema of its own, and deletes it at the end.
+A new broker has its data in the trial's directory. It can be killed and restarted, and ends with the trial. If the
+URL of an existing broker has no prefix for topics, the trial generates a prefix, and deletes its topics at the end.
+In PostgreSQL, a trial has a schema of its own, and deletes it at the end.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def check_log(log: str) -> None:
 
 @contextlib.contextmanager
 def trial_log(log: str, home: Path, name: str) -> Iterator[Trial]:
-    """Opens the log of a trial. ``home`` is the directory for the data of a new broker. ``name`` is the beginning
-    of a prefix that is made up."""
+    """Opens the log of a trial. ``home`` is the directory for the data of a new broker. The generated name of the
+    schema, or prefix of the topics, begins with ``name``."""
     check_log(log)
     if log == EMBEDDED:
         yield Trial()

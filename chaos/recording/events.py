@@ -11,9 +11,10 @@ Independent sources add events to one history:
 This module does not judge anything; chaos/invariants does, and only reads the history. So a history that was
 written to a file can be judged again.
 
-There is one decision for each task, because invariants are about single tasks. Decisions are ordered by index and
-by their place in the entry. Times are nanoseconds of CLOCK_BOOTTIME, which is the same for all processes of a
-machine; 0 means unknown. chaos/recording/file.py writes a history to ``history.jsonl`` and reads it again.
+A ledger command about many tasks is recorded as one decision for each task, because invariants are about single
+tasks. Decisions are ordered by index and by their place in the entry. Times are nanoseconds of CLOCK_BOOTTIME,
+which is the same for all processes of a machine; 0 means unknown. chaos/recording/file.py writes a history to
+``history.jsonl`` and reads it again.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ class Claimed(HistoryEvent, frozen=True):
 
 
 class Settled(HistoryEvent, frozen=True):
-    """A settlement that the ledger accepted, perhaps as testimony, or for the second time."""
+    """A settlement that the ledger accepted. It may have counted only as testimony, or be a repetition."""
 
     index: int
     id: TaskId
@@ -125,7 +126,7 @@ class Testified(HistoryEvent, frozen=True):
 
 class Ruled(HistoryEvent, frozen=True):
     """A suspect was closed, or must wait for a person. ``by`` is "testimony" if a work journal closed it. ``fence``
-    is the suspect's. (An Operation of kind RULE has the fence that the ruling named.)
+    is the suspect's fence. (An Operation of kind RULE has the fence that the ruling named.)
     """
 
     index: int
@@ -188,7 +189,7 @@ class Operation(HistoryEvent, frozen=True):
     called_ns: int
     returned_ns: int = 0
     fence: int = 0
-    """For a settlement or ruling the fence that it named, for a claim the fence that was granted."""
+    """For a settlement or ruling: the fence that it named. For a claim: the fence that was granted."""
     result: Result | Verdict | None = None
     """The result in a settlement, or the verdict of a ruling."""
     outcome: Outcome | None = None
@@ -266,8 +267,8 @@ class Fault(HistoryEvent, frozen=True):
 
 
 class Led(HistoryEvent, frozen=True):
-    """A node reported that it leads. This ends when another node reports it, or when the same node has ``leads``
-    False."""
+    """A node reported that it leads. Its leadership ends with the next such event of another node, or with an event
+    of the same node in which ``leads`` is False."""
 
     t_ns: int
     node: str

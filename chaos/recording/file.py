@@ -47,7 +47,7 @@ CLASSES: Final = {each.__name__: each for each in PLACES}
 FORMAT: Final = 2
 """A first line without a number also means 2. Format 1 has no such line (chaos/recording/first_format.py)."""
 HISTORY: Final = "History"
-"""The first line, which has what is no event."""
+"""The name in the first line. That line holds the facts about the history that are not events."""
 
 
 def write(history: History, path: Path) -> None:
@@ -119,7 +119,7 @@ def read(path: Path | str) -> History:
 
 
 def _events_in(lines: Iterator[Any], history: History) -> Iterator[h.HistoryEvent]:
-    """What is no event goes into ``history``."""
+    """Yields the events in these lines. Stores the facts that are not events directly in ``history``."""
     if (first := next(lines, None)) is None:
         raise ValueError("the file is empty")  # all invariants would hold
     if why := too_new(first.get("format", 1), FORMAT):
@@ -167,4 +167,4 @@ READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "result": _words(Result, Verdict),
     "verdict": _words(Verdict),
 }
-"""How fields are read that JSON has no type for."""
+"""The function that reads each field whose type JSON does not have."""

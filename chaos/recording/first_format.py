@@ -1,8 +1,8 @@
 """Reads ``history.jsonl`` in format 1, which release 107214b7 writes.
 
-There all lines have the same fields, and an operation has one line for its call and one for its answer. The format
-has neither the sessions, nor the index at which an operation was answered. So its answers are judged by a search
-(chaos/invariants/order_search.py).
+In that format all lines have the same fields, and an operation has one line for its call and one for its answer.
+The format has neither the sessions, nor the index at which an operation was answered. So its answers are judged by
+a search (chaos/invariants/order_search.py).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class FirstFormatLine(msgspec.Struct, frozen=True):
 
 
 def events_of(lines: Iterable[FirstFormatLine], history: h.History) -> Iterable[h.HistoryEvent]:
-    """Yields the events in these lines. What is no event goes into ``history``."""
+    """Yields the events in these lines. Stores the facts that are not events directly in ``history``."""
     calls: dict[tuple[str, str, int, str], FirstFormatLine] = {}
     for line in lines:
         operation = line.process, line.kind, line.op, line.id

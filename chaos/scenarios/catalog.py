@@ -24,7 +24,7 @@ MERGED = {
     **dict.fromkeys(("killed-before-claim", "killed-after-claim", "killed-after-settle"), "killed-at-steps"),
     **dict.fromkeys(("killed-in-effect", "killed-after-effect"), "killed-around-effect"),
 }
-"""Names of release 107214b7, and the scenarios that contain their faults."""
+"""Maps names of scenarios in release 107214b7 to the scenarios that now contain their faults."""
 
 
 def chosen(name: str) -> list[Scenario]:

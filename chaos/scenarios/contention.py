@@ -2,7 +2,7 @@
 
 Usually a node looks at its own copy of the ledger before it claims a task, so the ledger rarely refuses a claim.
 Here nodes do not look (``claims_unseen``), so that the ledger gives every kind of answer. This scenario makes sure
-that all of them occur, and the invariants check that they are right.
+that all these answers occur, and the invariants check that they are right.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def owners_change(stage: Stage) -> None:
     for fault in (nodes.paused(one), nodes.killed(other)):
         stage.load.submit(SLOW, 30)
         _change_minds(stage)
-        # Each node has some of them, so some are in doubt when the fault strikes, and others claim them.
+        # Each node runs some of these tasks. So the fault leaves some in doubt, and other nodes try to claim them.
         running = _running(stage)
         with stage.during(fault):
             _change_minds(stage)

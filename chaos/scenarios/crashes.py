@@ -1,4 +1,5 @@
-"""Scenarios 9 to 12 and 14 to 21: nodes are killed and suspended, at any time, and at each step of a task's way."""
+"""Scenarios 9 to 12 and 14 to 21: nodes are killed and suspended, at any time, and at each step between a task's
+claim and the commit of its position."""
 
 from __future__ import annotations
 
@@ -77,7 +78,7 @@ def _paused(stage: Stage, node: str) -> None:
     smoke=True,
 )
 def killed_at_steps(stage: Stage) -> None:
-    """Starts a node again and again. Each time it kills itself at another step of a task's way."""
+    """Starts a node again and again. Each time it kills itself at another step of handling a task."""
     nodes = stage.nodes
     node = stage.random.choice(nodes.names)
     with stage.during(nodes.killed(node)):

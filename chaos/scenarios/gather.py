@@ -28,7 +28,7 @@ from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Outcome
 MS = 1_000_000
 LOOKS = 3
 READ_TASKS = 10_000
-# the time of five retries, the first after a second, each delay doubled; the default of handlers
+# The total delay of a handler's default retries: five retries, after 1, 2, 4, 8 and 16 seconds.
 RETRIES_MS = 31_000
 
 
@@ -50,7 +50,7 @@ class Said(msgspec.Struct):
 
 
 def gather(nodes: Nodes, status: dict[str, Any]) -> None:
-    """Complete ``nodes.history``."""
+    """Completes ``nodes.history``."""
     history = nodes.history
     tasks = status["tasks"]
     history.counted = h.Counted(tasks["executed"], tasks["dead"], tasks["cancelled"], tasks["suspect"])
@@ -139,8 +139,8 @@ def _digests(nodes: Nodes) -> None:
 def tell_decisions(
     history: h.History, cluster: ClusterDirectory, payloads: Mapping[int, Said] | None = None
 ) -> None:
-    """Replays the journal of the node that is furthest, by the digests in the history. Adds all decisions, and the
-    digests that the replicas must have had.
+    """Replays the journal of the node that has applied the most entries, according to the digests in the history.
+    Adds all decisions, and the digests that the replicas must have had.
 
     ``payloads`` has the nodes' own records of the entries, with their times.
     """

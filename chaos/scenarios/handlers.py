@@ -82,7 +82,8 @@ def put_row(client: Client, partition: int, message: bytes, count: int = 1, *, c
 
 
 def _befall(stage: Stage, handlers: tuple[str, ...], deed: str) -> list[TaskId]:
-    """Lets tasks of these handlers do this, before and after their effects. Returns their ids."""
+    """Submits two tasks for each handler. One has the fault ``deed`` before its effect, and the other after it.
+    Returns their ids."""
     nodes = stage.nodes
     pids = {node: nodes.pid(node) for node in nodes.names}
     term = nodes.term()

@@ -37,7 +37,8 @@ def leader_isolated(stage: Stage) -> None:
 
 @contextmanager
 def _few_elections(stage: Stage) -> Iterator[None]:
-    """Expects that terms hardly grow in this block. (A busy machine may cost a leader its term at any time.)"""
+    """Expects only a few elections in this block. Some are allowed, because on a busy machine a leader may lose its
+    term at any time."""
     before = stage.nodes.term()
     yield
     now = stage.nodes.term()

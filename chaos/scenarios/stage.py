@@ -54,8 +54,8 @@ class Stage:
     afterwards: list[Callable[[History], list[str]]] = field(default_factory=list)
     """Expectations that can only be checked at the end, with the whole history."""
     strikes: list[tuple[str, int, int, float]] = field(default_factory=list)
-    """(fault, time of the strike in ns, time of healing in ns, bound in ms). For each the report says how soon
-    claims were granted again. They must be within the bound, if there is one."""
+    """(fault, time of the strike in ns, time of healing in ns, bound in ms). For each fault the report says how
+    soon claims were granted again, and compares that time with the bound, if there is one."""
     _traps: dict[TaskId, tuple[str, str, str]] = field(default_factory=dict, init=False)
 
     # --- work -----------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ class Stage:
         eventually(f"{tasks} more tasks take effect", lambda: self.effects() >= wanted, seconds, 0.03)
 
     def hold(self, seconds: float) -> None:
-        """Waits for so long while a fault lasts. The history records what happens in that time."""
+        """Sleeps, so that a fault lasts for this long. The history records what happens in that time."""
         time.sleep(seconds)
 
     def kind(self, handler: str) -> Kind:
@@ -82,7 +82,7 @@ class Stage:
         return next((each for each in self.kinds if each.policy == "check"), self.kinds[0])
 
     def trap(self, handler: str, place: str, deed: str) -> TaskId:
-        """Submits a task that has this fault once, at this place (chaos/workload/traps.py)."""
+        """Submits a task that has the fault ``deed`` once, at ``place`` (chaos/workload/traps.py)."""
 
         def allocated() -> int:
             status, answer = self.nodes.post("/v1/ids", {"count": 1})
@@ -97,8 +97,9 @@ class Stage:
     def taken(self, task_id: TaskId, seconds: float = PROGRESS_S) -> TaskId:
         """Waits until the task's fault has happened, and returns the task that had it.
 
-        That may be another one. If the worker dies for another reason between the effect and the trap, the task is
-        ruled executed, and never comes to its trap. Then it must have been a suspect, and a new task gets the trap.
+        That may be another task. If the worker dies for another reason between the effect and the trap, the task is
+        ruled executed, and never comes to its trap. Then the scenario expects that the task was a suspect, and sets
+        the trap for a new task.
         """
         text = id_text(task_id)
         trap = self.nodes.home / "traps" / text
@@ -121,7 +122,7 @@ class Stage:
 
     @contextmanager
     def during(self, fault: Fault, resume_bound_ms: float = 0) -> Iterator[int]:
-        """Makes a fault that lasts until the end of the block. Returns the time of the strike, in ns.
+        """Strikes a fault that lasts until the end of the block. Yields the time of the strike, in ns.
 
         ``resume_bound_ms``: how soon after the strike claims must be granted again; 0: they need not be granted
         during the fault.
@@ -146,7 +147,8 @@ class Stage:
         self.bounds.append(Bound(what, (time.monotonic() - since) * 1000, bound_s * 1000))
 
     def confirms_nothing(self, node: str, since_ns: int, until_ns: int) -> None:
-        """Expects that no request that this node made after ``since_ns`` was granted before ``until_ns``."""
+        """Expects that the ledger accepted no claim or settlement of this node that was both requested and answered
+        between ``since_ns`` and ``until_ns``."""
 
         def look(history: History) -> list[str]:
             return [

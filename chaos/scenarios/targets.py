@@ -45,7 +45,8 @@ def kinds_of(app: str, app_dir: Path, load: Path | None) -> tuple[Kind, ...]:
 
 
 def describe(app: str, app_dir: str) -> dict[str, dict[str, Any]]:
-    """Returns the handlers of the application. Loads it in a separate process, because it is the user's code."""
+    """Returns the handlers of the application. ``_describe`` calls this in a separate process, because it imports
+    the user's code."""
     return {
         name: {
             "policy": handler.on_doubt,

@@ -1,8 +1,8 @@
 """Faults for single tasks. Each strikes one task once, at one step of its handler; the next attempt runs
 undisturbed.
 
-A trap is a file with the task's id as its name and PLACE:DEED as its content. The handler deletes it when it finds
-it. A task without a trap only costs one failing system call.
+A trap is a file with the task's id as its name and PLACE:DEED as its content. The handler deletes the file just
+before the fault happens. A task without a trap only costs one failing system call.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def set_trap(home: Path, id_text: str, place: str, deed: str) -> None:
 
 
 def release(home: Path, id_text: str) -> None:
-    """Lets a task continue that has the fault "wait"."""
+    """Ends the fault "wait" of a task, so that the task continues."""
     (home / "released" / id_text).touch()
 
 

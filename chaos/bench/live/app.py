@@ -1,5 +1,5 @@
-"""The application for live traffic. It has the default settings, and only handlers on threads: others would start
-more worker processes."""
+"""The application for live traffic. It has the default settings, and all its handlers run on threads, because other
+kinds of handlers would start more worker processes."""
 
 from __future__ import annotations
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LiveCase:
-    """Who submits, and how. A sender submits its next task as soon as the one before is stored."""
+    """Who submits, and how. A *sender* is a thread or coroutine. It submits its next task as soon as the one before
+    is stored."""
 
     what: str
     programs: int = 8

@@ -1,14 +1,14 @@
 """The programs that submit live traffic. chaos/bench/live/traffic.py starts this file, with its orders as JSON.
 
-It imports nothing of Oncekeeper, so that the Python of another task system can run it, too. The module that the
-orders name has ``connect(way)``, or the coroutine ``connect_async(way)``, or both. They return what submits one
-task: ``submit(number, sent_ns, note)``. The module may also have its own ``new_event_loop``.
+It imports nothing of Oncekeeper, so that the Python of another task system can run it, too. The orders name a
+module, which has ``connect(way)``, or the coroutine ``connect_async(way)``, or both. These return a function that
+submits one task: ``submit(number, sent_ns, note)``. The module may also have its own ``new_event_loop``.
 
 This process imports the module and forks the programs, as a web server does. Each program then
 
 1. submits one task from each of its senders (threads or coroutines), and prints a line;
 2. waits for a byte on its input, submits for the given time, and prints the number of its tasks;
-3. waits for the end of its input, and writes how long each submit took. So that is not part of the measurement.
+3. waits for the end of its input, and only then writes how long each submit took, so that writing is not measured.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 NOTE = "x" * 200
-"""Gives a task the size of a usual one."""
+"""Padding that gives each task a typical size."""
 
 
 class _Sender:
@@ -41,7 +41,8 @@ class _Sender:
         self._per_s = per_s
 
     def tasks(self) -> Iterator[tuple[int, int]]:
-        """Yields (number, sent_ns) for each task after the first. The caller submits it before it asks again."""
+        """Yields (number, sent_ns) for each task after the first. The caller must submit each task before it takes
+        the next one."""
         began_ns = sent_ns = time.monotonic_ns()
         while sent_ns - began_ns < self._seconds * 1e9:
             yield self.first + 1 + len(self.took_ns), sent_ns
@@ -98,7 +99,7 @@ def _program(module: Any, orders: dict[str, Any], firsts: list[int]) -> None:
 
 
 def _wait_for_end_of_input() -> None:
-    """Reads nothing, because a byte that is still there is meant to start another program."""
+    """Waits without reading, because a byte that is still there is meant to start another program."""
     watch = select.poll()
     watch.register(0, select.POLLHUP)
     watch.poll()

@@ -1,8 +1,8 @@
 """Sends live traffic to a task system, and counts its effects from outside.
 
-The system may be any: examples/compare/compare.py measures the others with this class. Its handlers must append a
-record in the format START to one file. Processor time and written bytes are those of the whole machine, so they
-include the programs, the kernel and every server, and mean something only on a quiet machine.
+It works with any task system: examples/compare/compare.py uses this class to measure other systems. The system's
+handlers must append a record in the format START to one file. Processor time and written bytes are measured for the
+whole machine. So they include the programs, the kernel and every server, and are useful only on a quiet machine.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PRODUCER = Path(__file__).with_name("producer.py")
 SENDER_TASKS_MAX = 10**9
 POLL_S = 0.01
 STALL_S_MAX = 30.0
-"""A task counts as lost if it is missing, and no task has taken effect for so long."""
+"""If no task has taken effect for this long, the tasks that have no effect yet count as lost."""
 ANSWER_S_MAX = 120.0
 CALM_S, CALM_SHARE, CALM_S_MAX = 0.2, 0.15, 5.0
 """Processes are calm when they use less than this share of a core for CALM_S. We wait no longer than CALM_S_MAX."""
@@ -42,8 +42,8 @@ Figures = dict[str, float]
 
 class LiveTraffic:
     """``python`` runs the programs, which submit through ``module`` (see producer.py). ``roots`` returns the pids
-    of the system's servers, without those of their children. It raises an error if one has ended, so we call it
-    while we wait."""
+    of the system's servers, without those of their children. ``roots`` raises an error if a server has ended, so we
+    keep calling it while we wait."""
 
     def __init__(
         self,
@@ -91,8 +91,9 @@ class LiveTraffic:
     ) -> Figures:
         """Lets the programs submit for ``seconds``. Raises Inexact unless each task takes effect once.
 
-        The rate counts from the first submit to the last effect. With ``holding``, which keeps tasks from
-        running while the programs submit, it counts from the first effect. ``variables`` are for the programs.
+        The rate is measured from the first submit to the last effect. ``holding`` keeps tasks from running while
+        the programs submit; the rate is then measured from the first effect. ``variables`` are added to the
+        programs' environment.
         """
         firsts = [[self._new_sender() for _ in range(case.senders)] for _ in range(case.programs)]
         warming = [first for each in firsts for first in each]
@@ -156,7 +157,8 @@ class LiveTraffic:
             time.sleep(POLL_S)
 
     def _take(self, numbers: Sequence[int]) -> list[tuple[int, int, int]]:
-        """Returns the new effects. Raises Inexact unless they are those of these tasks, each once."""
+        """Returns the new effects. Raises Inexact unless each task in ``numbers`` has exactly one, and no other
+        task has any."""
         self._wait_for(self.submitted + len(numbers))
         with self._effects.open("rb") as file:
             file.seek(self.submitted * START.size)
@@ -170,7 +172,7 @@ class LiveTraffic:
 
 def _written(case: LiveCase) -> int:
     if case.per_s:
-        os.sync()  # with so few tasks, it matters what the kernel has not written yet
+        os.sync()  # with so few tasks, bytes that the kernel has not written yet would distort the figure
     return machine_written()
 
 
