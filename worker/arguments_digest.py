@@ -1,8 +1,8 @@
 """A digest of the arguments that a handler takes. Nodes compare it to find out whether another node's application
 may accept a task that their own refuses (node/coordinator/other_apps.py).
 
-The same code must give the same digest in every process, or a task that fits nowhere would wait for ever. So only
-names, literal values and rules go into it, and no text that may contain an address.
+The same code must give the same digest in every process, or a task that no application accepts would wait for ever.
+So the digest covers only names, literal values and rules, and no text that may contain a memory address.
 """
 
 from __future__ import annotations

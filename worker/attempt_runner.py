@@ -1,8 +1,9 @@
 """Attaches a RunningAttempt to each task, and at the handler's end stores its result and its submits.
 
-oncekeeper/submits/owned.py says what becomes of a submit. The result is stored first, then the submits with the
-mark that the handler has returned, and only then the worker marks the task as finished. The mark keeps the
-handler from running again, so nothing may be left to store after it.
+oncekeeper/submits/owned.py says what becomes of a submit. The worker stores the result first. Then it stores the
+submits, together with a *mark* in the log that says that the handler has returned. Only then does it record the
+task as finished in the work journal. The mark keeps the handler from running again, so nothing may be left to store
+after the mark.
 """
 
 from __future__ import annotations
@@ -46,12 +47,12 @@ Run = Callable[[CurrentTask, Any], Any]
 Check = Callable[..., bool | None]
 
 NO_RESULT: Any = object()
-_LOOK_S = 1.0  # how often a task that waits for a keeper gets more time
+_LOOK_S = 1.0  # how often a task that waits for a thread of ``_keepers`` gets more time
 _RESULT_LOST = "its result may be lost, though it took effect"
 _log = logging.getLogger("oncekeeper.worker")
 _keepers = [ThreadPoolExecutor(32, "oncekeeper-keep")]
-"""Store what async handlers return and submit. Not the threads of asyncio.to_thread: handlers may block all of
-those until a task that has returned is out of time."""
+"""These threads store what async handlers return and submit. The threads of asyncio.to_thread cannot do that: other
+handlers may block them all, until a task that has already returned runs out of time."""
 _awaited = AwaitedResults(lambda: _keepers[0])
 
 
@@ -70,7 +71,7 @@ class Noted(msgspec.Struct, frozen=True):
 
 
 hosts: list[TaskHost] = []
-"""The last one is attached to the tasks that begin now. Empty in a process that is no worker."""
+"""Tasks that begin now get the last host of this list. It is empty in a process that is not a worker."""
 
 
 class AttemptRunner:
@@ -85,12 +86,12 @@ class AttemptRunner:
         self._holding = held if handler.owns_tasks else Holding.NONE
 
     def for_plain(self) -> Run:
-        """Returns the ``run`` of a handler that is not async. Every task pays for each line of it."""
+        """Returns the ``run`` of a handler that is not async. It runs for every task, so keep it short."""
         run, check, holding, keeps = self._run, self._check, self._holding, self._handler.keep_result
         running, ended = Phase.RUNNING, Phase.ENDED
 
         def run_attempt(task: CurrentTask, arguments: Any) -> Any:
-            if not hosts:  # nobody could store anything
+            if not hosts:  # this process is not a worker, so it cannot store results or submits
                 return run(task, arguments)
             attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
             if task.attempt > 1:
@@ -146,9 +147,10 @@ class AttemptRunner:
         return Noted(value, held.note) if held.note else value
 
     def _to_hold(self, task: CurrentTask, attempt: RunningAttempt, value: Any) -> HeldResult | None:
-        """Returns the result if it is all that is left to store, and may wait for those of other tasks.
+        """Returns a HeldResult if only the result is left to store, and it may wait for a shared write.
 
-        Only that of a first attempt may: a task that crashes its worker must not put the same tasks in doubt again.
+        Only the result of a first attempt may wait. Otherwise a task that crashes its worker could put the same
+        tasks in doubt again and again.
         """
         if self._writer is None or attempt.owned is not None or task.attempt > 1 or forked:
             return None
@@ -205,8 +207,8 @@ class AttemptRunner:
             raise AlreadyExecuted(f"task {task.id_text} has returned before, and what it submitted is stored")
 
     def _find_result(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:
-        """Only the check can know what an earlier attempt has returned. What the check submits is dropped,
-        because that attempt has submitted it."""
+        """Asks the check for the result of an earlier attempt, because only the check can know it. Tasks that the
+        check submits are dropped, because that attempt has already submitted them."""
         if not self._handler.keep_result:
             return
         attempt = _attach(task, Holding.NONE if self._holding is Holding.NONE else Holding.HELD)
@@ -244,7 +246,7 @@ class AttemptRunner:
     def _raised(
         self, task: CurrentTask, attempt: RunningAttempt, error: BaseException, ask: Callable[[], bool | None]
     ) -> Noted | None:
-        """Returns None if the error stands; otherwise the task is executed."""
+        """Returns None if the caller must raise the error again. Otherwise the task counts as executed."""
         owned = _take_owned(attempt)
         if forked:
             return None
@@ -291,7 +293,7 @@ class AttemptRunner:
         answer = None
         try:
             answer = ask()
-        except Exception as error:  # noqa: BLE001 - also of the function of checks.sql(result=...)
+        except Exception as error:  # noqa: BLE001 - also from the function given to checks.sql(result=...)
             _tell_check_error(error, "it is not known whether the effect is committed")
         if owned.took_effect and not answer:
             raise InDoubt("it raised after its commit, and the check cannot tell whether the effect is whole")
@@ -315,7 +317,8 @@ def _with_note(value: Any, note: str) -> Noted:
 
 
 def _take_owned(attempt: RunningAttempt) -> OwnedTasks | None:
-    """The submits refer to their task. Without this, they would stay until the garbage collector runs."""
+    """Removes the submits from the attempt, and returns them. They refer back to their task, and this cycle would
+    keep them in memory until the garbage collector runs."""
     owned: OwnedTasks | None = attempt.owned
     attempt.owned = None
     return owned if owned is not None and owned.is_of_this_process else None
@@ -351,8 +354,8 @@ def _tell_dropped(error: BaseException, tasks: str) -> None:
 
 
 async def _in_keeper(task: CurrentTask, function: Callable[..., T], *arguments: Any) -> T:
-    """Calls ``function`` in a thread. While the log cannot be reached, other tasks may keep all of these threads.
-    Then this one gets more time, as they do (OUTAGE_S)."""
+    """Calls ``function`` in a thread. While the log cannot be reached, other tasks may occupy all these threads.
+    This task then gets more time while it waits, for up to OUTAGE_S."""
     done = asyncio.get_running_loop().run_in_executor(_keepers[0], function, *arguments)
     until = time.monotonic() + OUTAGE_S
     while not (await asyncio.wait((done,), timeout=_LOOK_S))[0] and time.monotonic() < until:

@@ -22,13 +22,13 @@ from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.text.cutting import cut
 
 VERSION = "v1"
-"""In front of each id. Change it with the rules below: then new failures begin new causes."""
+"""The prefix of each cause's id. Change it when you change the rules below, so that new failures get new ids."""
 FRAMES_MAX = 8
 CHAIN_MAX = 8
 TITLE_CHARS_MAX = 300
 ARGUMENT_CHARS = range(3, 101)  # shorter arguments are found in many texts by chance
 ARGUMENTS_MAX = 100
-BODY_BYTES_MAX = 64 * 1024  # of larger ones, no arguments are looked for
+BODY_BYTES_MAX = 64 * 1024  # larger bodies are not searched for arguments
 
 _LIBRARY = re.compile(
     rf"<frozen |{re.escape(sysconfig.get_path('stdlib'))}[/\\]|.*[/\\](site|dist)-packages[/\\]"
@@ -54,7 +54,7 @@ _VARIABLE = re.compile(
 class Cause(msgspec.Struct, frozen=True, array_like=True):
     id: str
     title: str
-    place: str = ""  # the function of the application that raised, if an exception was
+    place: str = ""  # the function of the application that raised; "" if there was no exception
 
 
 def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
@@ -69,8 +69,8 @@ def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
             _digest("named", named), cut(named.encode(errors="backslashreplace").decode(), TITLE_CHARS_MAX)
         )
     frames = _frames(error.__traceback__)
-    # The handler's own frame counts only if it raised itself. So handlers that fail in one function that they share
-    # have one cause.
+    # The handler's own frame counts only if the error was raised there. So handlers that fail in the same shared
+    # function have the same cause.
     title = masked(line, body)
     return Cause(_digest(*_types(error), *(frames[1:] or frames), title), title, frames[-1] if frames else "")
 
@@ -123,13 +123,13 @@ def _types(error: BaseException | None) -> list[str]:
     while error is not None and len(names) < CHAIN_MAX:
         names.append(f"{type(error).__module__}.{type(error).__qualname__}")
         before = None if error.__suppress_context__ else error.__context__
-        error = before if error.__cause__ is None else error.__cause__  # an exception may be false
+        error = before if error.__cause__ is None else error.__cause__  # an exception may be falsy
     return names
 
 
 def _frames(trace: TracebackType | None) -> list[str]:
-    """Returns the functions in a traceback that are not of a library, the one that raised at the end. There are no
-    line numbers, because they change with every release."""
+    """Returns the application's functions in a traceback, the innermost last. Line numbers are left out, because
+    they change with every release."""
     found: list[tuple[str, bool]] = []
     while trace is not None:
         code = trace.tb_frame.f_code
@@ -137,7 +137,7 @@ def _frames(trace: TracebackType | None) -> list[str]:
         if not _OURS.match(module):
             found.append((f"{module}.{code.co_qualname}", bool(_LIBRARY.match(code.co_filename))))
         trace = trace.tb_next
-    # If there are library frames only, the application itself is installed as one.
+    # If there are library frames only, the application itself is installed as a library.
     own = [name for name, is_library in found if not is_library] or [name for name, _ in found]
     return own[-FRAMES_MAX:]
 

@@ -51,11 +51,11 @@ class PeakMemory:
             with open("/proc/self/clear_refs", "wb", buffering=0) as file:
                 file.write(b"5")  # the kernel forgets the highest size so far
         except OSError:
-            return  # it could be that of an earlier task
+            return  # without the reset, the peak could be that of an earlier task
         self._before = self._peak()
 
     def grown(self) -> int:
-        """Returns how many bytes the process had more, at most, than at the beginning; -1: not measured."""
+        """Returns by how many bytes the process's peak exceeds its size at ``begin``; -1: not measured."""
         if not self._before:
             return -1
         return max(0, self._peak() - self._before)
@@ -184,7 +184,7 @@ class CpuRunner:
         self._stored: list[HeldResult] = []  # results that were held, and are not in the tally yet
 
     def extend(self, task: CurrentTask, until_ns: int) -> None:
-        """Gives a task time until then, if it still runs. A thread that it has left behind may ask later."""
+        """Lets a task run until ``until_ns``. Ignores a task that has ended, whose threads may still call this."""
         if task is self._running:
             extend_cell(self._journal.cells, 0, self._ttr_ms, until_ns)
 
@@ -222,7 +222,7 @@ class CpuRunner:
         cells[1] = job.entry << 32 | SOME_POSITION
         held = None if calls.writer is None else HeldResults(calls.writer, self._stored.extend)
         marks = SimpleNamespace(states=states)
-        # The tally takes the tasks in their order. So this must come before it gets any other task.
+        # The tally takes the tasks in their order. So call catch_up before giving it any later task.
         catch_up = partial(self._catch_up, held, tally)
         now = clock(boot)
         flush_at = now + FLUSH_NS
@@ -243,7 +243,7 @@ class CpuRunner:
             cells[0] = now
             try:
                 arguments = decode(body)
-            except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+            except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
                 states[position] = failed
                 catch_up()
                 tally.add(position, 1, Ended.INVALID, one_line(error))

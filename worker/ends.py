@@ -1,4 +1,4 @@
-"""What an I/O worker is running, and how its tasks ended, until that is reported."""
+"""The batches that an I/O worker runs, and the ends of their tasks, from which it makes its reports."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def reports_of(
     """Makes the reports of tasks that have ended, in groups that each fit into a frame.
 
     ``samples``: how long tasks of some handlers have computed. ``memory``: how many bytes one task of some handlers
-    needed. Takes out those that are reported."""
+    needed. The entries that go into a report are removed from both dicts."""
     epoch_ns = time.time_ns() - time.clock_gettime_ns(BOOT_CLOCK)
     reports: list[Report] = []
     size = 0

@@ -1,6 +1,7 @@
 """What it means for a task that its handler has raised an exception, and what the node is told of it.
 
-An exception is an object of the application, so reading any attribute of it may raise. No function here does.
+An exception is an object of the application, so reading any of its attributes may raise. The functions here guard
+against that, and never raise.
 
 By raising, a handler says that the task had no effect. But some errors can strike at any line, also after the
 effect, and the worker itself causes them: TimeIsUp, and a lack of memory or threads. Such a task is in doubt.
@@ -78,7 +79,7 @@ def leave(error: BaseException) -> NoReturn:
 
 
 def add_remark(error: BaseException, remark: str) -> None:
-    """Lets ``failure_of`` add a sentence to the error's line. It does not count for the cause."""
+    """Lets ``failure_of`` add a sentence to the error's line. The sentence does not change the cause."""
     _field(BaseException, "__dict__", error)[_REMARK] = remark
 
 
@@ -115,7 +116,7 @@ def _is_shortage(error: BaseException) -> bool:
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yields the error, and all that led to it, also those that ``raise ... from None`` hides."""
+    """Yields the error and all errors that led to it, including those that ``raise ... from None`` hides."""
     seen: set[int] = set()
     waiting: list[BaseException | None] = [error]
     while waiting:
@@ -198,7 +199,7 @@ def _encodable(text: str) -> str:
 
 
 def _is(error: object, *kinds: type) -> bool:
-    """As ``isinstance``, which would also ask the object for its ``__class__``."""
+    """Like ``isinstance``, but does not read the object's ``__class__``, which could raise."""
     return issubclass(type(error), kinds)
 
 

@@ -1,4 +1,4 @@
-"""Ends a process that a handler has forked when the handler returns or raises there, as a script would end.
+"""Ends a handler's forked child as soon as the handler returns or raises in it, just as a script would end.
 
 Otherwise the child would go on as a second worker, with its copy of the worker's queue,
 and other tasks would take effect a second time.
@@ -23,7 +23,7 @@ the CPU worker's loop can keep a local reference to it."""
 
 
 def watch_forks(sock: socket.socket) -> None:
-    """From now on, a forked child notes that it is one, and closes its copy of the worker's socket."""
+    """From now on, a forked child records its pid in ``forked``, and closes its copy of the worker's socket."""
     fd = sock.fileno()
 
     def after_in_child() -> None:
@@ -99,7 +99,7 @@ def end_children_of_steps() -> None:
 
 
 def _stack() -> list[FrameType]:
-    """The frames of the caller and all that called it, the outermost last."""
+    """Returns the frames of the caller's stack, the outermost last."""
     frames = []
     frame = sys._getframe().f_back
     while frame is not None:

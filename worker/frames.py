@@ -32,7 +32,7 @@ class Spec(msgspec.Struct, frozen=True):
     memory_bytes_max: int
     code_dir: str = ""  # deployed code, which is imported before that in app_dir; "": none
     umask: int = -1  # for the files that handlers make; -1: the node's own
-    program: str = ""  # the worker, if it is not ours
+    program: str = ""  # another program to run as the worker; "": our Python worker
     kind: str = ""  # "cpu", "io" or "isolated"
     room: int = ROOM_MIN  # how many synchronous tasks an I/O process runs at once, at least
     has_outbox: bool = True  # whether it moves rows of the application's outbox, if it is an I/O process
@@ -74,7 +74,7 @@ class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):
 
 class Progressed(msgspec.Struct, frozen=True, array_like=True, tag="progressed"):
     fence: int
-    id: str  # as people see it
+    id: str  # the task's id in its text form
     progress: TaskProgress
 
 

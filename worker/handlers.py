@@ -34,9 +34,9 @@ class Calls(msgspec.Struct, frozen=True):
     encode: Callable[[object], bytes]
     is_final: Callable[[BaseException], bool]  # as Handler.is_final
     check_waits: bool = True
-    """Whether a check is asked about a task in doubt, for which this process must have ended."""
+    """Whether a task in doubt gets a check that may only run after this process has ended."""
     writer: ResultWriter | None = None
-    """If there is one, ``run`` of a handler that is not async may return a HeldResult (worker/held_results.py)."""
+    """If set, ``run`` of a handler that is not async may return a HeldResult (worker/held_results.py)."""
 
 
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
@@ -64,7 +64,7 @@ def calls_of(
     writer = writer if handler.keep_result and not info.memory_bytes else None
     attempts = AttemptRunner(handler, run, check, writer)
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
-    # Nothing of an endpoint's task stays in this process when its request is cancelled.
+    # An endpoint's task leaves nothing running in this process once its request is cancelled.
     check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
     return Calls(info, decode, run, check, handler.encode_result, handler.is_final, check_waits, writer)
 

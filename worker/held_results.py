@@ -28,11 +28,11 @@ from oncekeeper.worker.result_writer import ResultWriter, Unstored
 from oncekeeper.worker.work_journal import State
 
 HELD_MAX = 1000
-"""A thread holds no more results when its own and those that wait for the log are so many."""
+"""A thread stops holding results when its own, plus those that wait for the log, reach this number."""
 HELD_BYTES_MAX = 1 << 20
 HOLD_NS = 5_000_000
 QUICK_NS = 1_000_000  # after a task that took longer, the results are stored at once
-WATCH_S = 0.02  # results wait for a slow task for twice as long at most
+WATCH_S = 0.02  # if the next task is slow, held results wait at most twice this long
 LOOK_S = 1.0  # a coroutine that waits so long for the log gets more time
 
 
@@ -40,7 +40,7 @@ class HeldResult(Unstored):
     """What an attempt returns in place of the handler's value, if the result is not stored yet."""
 
     job: Any = None
-    """Has the ``states`` of its Work, which are the marks."""
+    """An object whose ``states`` are the marks of this task's Work in the work journal."""
     position: int = 0
     started_ns: int = 0
     ended_ns: int = 0
@@ -58,15 +58,15 @@ class HeldResult(Unstored):
 
 
 def not_stored(error: Exception) -> InDoubt:
-    """The task took effect, so it must not count as failed."""
+    """Returns InDoubt for a result that was not stored. The task took effect, so it must not count as failed."""
     doubt = InDoubt(f"it ended, but its result could not be stored: {one_line(error)}")
     doubt.__cause__ = error
     return doubt
 
 
 class HeldResults:
-    """The results that one thread holds. ``on_over`` gets them in their order, when they are stored and their tasks
-    are marked. Another thread may call it."""
+    """The results that one thread holds. ``on_over`` gets them in order, after they are stored and their tasks are
+    marked. It may be called on another thread."""
 
     _watched: ClassVar[set[HeldResults]] = set()
     _has_news = threading.Event()
@@ -79,12 +79,12 @@ class HeldResults:
         self._storing = threading.Lock()
         self._room = self._bytes = self._until_ns = 0
         self.last: HeldResult | None = None
-        """The newest one, until ``store`` has returned."""
+        """The result that was held last. None after ``store`` has returned."""
         self.may_go_on = False
         """Whether the thread may run another task before it calls ``store``."""
 
     def hold(self, one: HeldResult, job: Any, position: int, started_ns: int, ended_ns: int) -> bool:
-        """Returns ``may_go_on``."""
+        """Holds a result, and returns ``may_go_on``."""
         one.job, one.position, one.started_ns, one.ended_ns = job, position, started_ns, ended_ns
         self._held.append(one)
         if self.last is None:
@@ -98,7 +98,7 @@ class HeldResults:
         return self.may_go_on
 
     def store(self) -> None:
-        """Returns when all results are over. The caller gives itself OUTAGE_S for that."""
+        """Returns when each result is stored or has failed. The caller first extends its time by OUTAGE_S."""
         self._watched.discard(self)
         self._store()
         self.last = None
@@ -108,7 +108,7 @@ class HeldResults:
             if not (some := [self._held.popleft() for _ in range(len(self._held))]):
                 return
             self._writer.store(some, lambda: None)
-            # Only now. Whoever reads "finished" relies on the result.
+            # Mark the tasks only after the write: the node takes "finished" to mean that the result is stored.
             finished = int(State.FINISHED)
             for each in some:
                 if each.error is None:
@@ -153,7 +153,7 @@ class AwaitedResults:
         self._turn: list[tuple[CurrentTask, Unstored, asyncio.Future[None]]] = []
 
     def store(self, writer: ResultWriter, task: CurrentTask, one: Unstored) -> asyncio.Future[None]:
-        """Returns a future that is done when ``one`` is over."""
+        """Returns a future that is done when ``one`` is stored or has failed."""
         loop = asyncio.get_running_loop()
         if not self._turn:
             loop.call_soon(self._write, writer, context=Context())

@@ -2,13 +2,14 @@
 
 The event loop reads jobs and sends reports. The threads are in worker/threads.py.
 
-Whatever a handler returns, raises or does to the event loop, the node gets the right end of its task. If a report
-cannot be sent, the process exits at once (``leave``), and the node reads the marks in the journal instead.
+Whatever a handler returns, raises or does to the event loop, the node learns correctly how its task ended. If a
+report cannot be sent, the process exits at once (``leave``), and the node reads the marks in the journal instead.
 
 A coroutine is cancelled at its time-to-run, and a thread is interrupted, but this does not end its task. What the
 handler has left behind could still take effect after a check had said "no effect". So the task ends with this
-process, which the node kills when its other tasks have ended (node/pools/watchdog.py). These may run for hours.
-So the task is reported earlier if no check waits for that, and nothing that it has started is at work.
+process, which the node kills when its other tasks have ended (node/pools/watchdog.py). Those other tasks may run
+for hours. So the worker reports the interrupted task earlier if no check must wait for the end of the process, and
+nothing that the task started is still running.
 """
 
 from __future__ import annotations
@@ -47,9 +48,9 @@ from oncekeeper.worker.work_journal import (
 MEASURE_S = 0.05
 PULSE_S = 1.0
 DOUBT_LOOK_S = (
-    2.0  # how often to look whether an interrupted task can be reported. Mostly the process ends before
+    2.0  # how often to look whether an interrupted task can be reported; usually the process ends first
 )
-LOOK_S = 0.001  # how soon a task is noticed that keeps others waiting
+LOOK_S = 0.001  # how soon the worker notices a task that keeps others waiting
 
 
 class HandlerTask(asyncio.Task[None]):
@@ -156,15 +157,15 @@ class IoRunner:
             time.sleep(PULSE_S)
 
     def _measure(self) -> None:
-        """Adapts the room for synchronous tasks to what those that run now need, and tells it to the node."""
+        """Adapts how many synchronous tasks may run at once (worker/room.py), and tells the node of a change."""
         self._journal.turn()
         before_s, computed_s = self._measured_s, self._computed_s
         self._measured_s, self._computed_s = time.monotonic(), time.process_time()
         if before_s:
             room = self._room.tasks
             took_s = self._measured_s - before_s
-            # This thread should have been here after MEASURE_S. The time that it had to wait longer, for the
-            # interpreter or for a processor, counts as used: more tasks would only make it worse.
+            # This call was due after MEASURE_S. If it is late, the thread has waited for the interpreter or for a
+            # processor. That delay counts as used time, because more tasks would only make it longer.
             share = (self._computed_s - computed_s + took_s - MEASURE_S) / took_s
             threads = self._threads.running
             running = threads + len(self._coroutines)
@@ -177,7 +178,7 @@ class IoRunner:
         self._loop.call_later(MEASURE_S, self._measure)
 
     def _look(self) -> None:
-        """Lets waiting tasks run beside slow ones, and reports what has ended before a slow one."""
+        """Lets waiting tasks run beside slow ones, and reports tasks that ended before a slow one began."""
         self._looking = self._threads.look()
         if self._looking:
             self._loop.call_later(LOOK_S, self._look)
@@ -226,7 +227,7 @@ class IoRunner:
         mine.its, mine.ttr_ms = task, batch.work.ttr_ms
         try:
             value = await batch.calls.run(task, arguments)
-        except BaseException as error:  # noqa: BLE001 - as above, and a CancelledError of the handler's own making
+        except BaseException as error:  # noqa: BLE001 - SystemExit too, and the handler's own CancelledError
             if forked:
                 end_child(error)
             if mine.is_disturbed and issubclass(type(error), asyncio.CancelledError):
@@ -258,7 +259,7 @@ class IoRunner:
             self._coroutines[cell].cancel()
 
     def extend(self, task: CurrentTask, until_ns: int) -> None:
-        """Gives a running task time until then. May be called by any thread."""
+        """Lets a running task run until ``until_ns``. May be called by any thread."""
         if self._threads.extend(task, until_ns):
             return
         for cell, running in list(self._coroutines.items()):
@@ -309,7 +310,7 @@ class IoRunner:
         batch.states[position] = State.STARTED
         try:
             arguments = batch.calls.decode(work.bodies[position])
-        except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+        except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
             batch.states[position] = State.FAILED
             cells[2 * cell] = 0
             return End(batch, position, now, now, Ended.INVALID, None, one_line(error))
@@ -355,7 +356,7 @@ class IoRunner:
         """Reports the tasks that have ended. Runs on the event loop's thread. An extra call does no harm."""
         try:
             self._flush()
-        except BaseException as error:  # noqa: BLE001 - as in _run_thread
+        except BaseException as error:  # noqa: BLE001 - the ends of tasks would be lost
             leave(error)
 
     def _flush(self) -> None:

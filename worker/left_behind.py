@@ -32,7 +32,7 @@ class LeftBehind:
         start, submit, factory = threading.Thread.start, ThreadPoolExecutor.submit, loop.get_task_factory()
 
         def start_and_note(thread: threading.Thread) -> None:
-            # The thread of a pool stays when it is idle. Its calls count instead.
+            # A pool's thread stays alive while it is idle. So we note the calls submitted to the pool instead.
             if not getattr(self._in_pool, "is_submitting", False):
                 self._note(thread)
             start(thread)
@@ -62,8 +62,9 @@ class LeftBehind:
                 self._owners[started] = task.fence, task.id
 
     def look(self) -> Callable[[CurrentTask, int], bool]:
-        """Returns a function that says whether something of a task was at work now. It gets the task, and when that
-        began (CLOCK_BOOTTIME, ns). One look serves many tasks, because it reads /proc."""
+        """Finds out what is running now. Returns a function that takes a task and its start (CLOCK_BOOTTIME, ns),
+        and says whether something of that task was running. Use the function for many tasks, because each look
+        reads /proc."""
         if not IS_LINUX:  # orphans cannot be found, so only the worker's end is a proof
             return lambda task, started_ns: True
         owners = set()
@@ -73,7 +74,7 @@ class LeftBehind:
                 each.is_alive() if isinstance(each, threading.Thread) else not each.done()
             ):
                 owners.add(self._owners.get(each))
-        # It is unknown which task has started a program. So it counts for all that had begun by then.
+        # It is unknown which task has started a program. So a program counts for every task that began before it.
         newest = max(_starts_of_programs(), default=-1)
         tick_ns = 10**9 // os.sysconf("SC_CLK_TCK")
         return lambda task, started_ns: (task.fence, task.id) in owners or newest >= started_ns // tick_ns

@@ -77,8 +77,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 RECEIVE_BYTES = 256 * 1024
 NO_APPLICATION = 3  # exit status
 CLEAN_UP_S = 5.0  # how long the application's own functions may take at the end
-PROGRESS_PER_S = 20.0  # messages about progress that a worker sends, and
-PROGRESS_SPARE = 100.0  # how many more at once
+PROGRESS_PER_S = 20.0  # how many progress messages a worker may send per second
+PROGRESS_SPARE = 100.0  # how many it may send in a burst
 
 
 def leave_stopping_to_the_node() -> None:
@@ -116,7 +116,7 @@ def die_before_the_node() -> None:
 
 
 class Assistant:
-    """Does for running tasks what they ask for (``context.Steward``)."""
+    """Gives running tasks more time, and sends their progress to the node (``context.Steward``)."""
 
     def __init__(
         self, extend: Callable[[CurrentTask, int], None], send: Callable[[Progressed], object]
@@ -134,7 +134,8 @@ class Assistant:
         now_s = time.monotonic()
         self._spare = min(PROGRESS_SPARE, self._spare + (now_s - self._told_s) * PROGRESS_PER_S)
         self._told_s = now_s
-        # A task may tell its progress in a tight loop. Then most of it is dropped, but never the end.
+        # A task may tell its progress in a tight loop. Then most messages are dropped, but never the one that says
+        # that all is done.
         if not forked and (self._spare >= 1 or 0 < progress.total == progress.done):
             self._spare -= 1
             # If the node is gone, the handler must not fail because of it: its effect may have happened.
@@ -286,14 +287,14 @@ def main(text: str) -> None:
     journal = WorkerJournal(spec.journal)
     die_before_the_node()
     errors = redirect_output()
-    inherited.pass_on()  # before the import, at which the application may keep a method of a pool
+    inherited.pass_on()  # before the import, because the application may keep a reference to a pool's method
     try:
         with logging_to_node(errors) as when_loaded:
             app = load_deployed(spec.app_ref, spec.app_dir, spec.code_dir)
             when_loaded(own_folders(app, spec.app_ref))
             loop = choose_loop(app, spec)
-            # The I/O processes run all checks. And they are the first, so the node does not start without this
-            # code.
+            # I/O processes load the foreign code of all handlers, because they run all checks. They also start
+            # first, so the node does not start if this code cannot be loaded.
             foreign.load(
                 handler.function for handler in app.handlers.values() if spec.kind in ("io", handler.kind)
             )
@@ -335,7 +336,7 @@ def choose_loop(app: App, spec: Spec) -> asyncio.AbstractEventLoop:
     functions = [*app.start_hooks, *(each.check_function for each in app.handlers.values())]
     functions += (each.function for each in app.handlers.values())
     if loop is not None and spec.kind == "io" and not any(map(inspect.iscoroutinefunction, functions)):
-        share(loop, is_served=False)  # it is left to the synchronous handlers
+        share(loop, is_served=False)  # only the synchronous handlers use this loop
         loop = None
     loop = loop or asyncio.new_event_loop()
     if spec.kind == "io":
@@ -364,7 +365,8 @@ def refuse_green_threads(app: App, spec: Spec) -> None:
 
 
 def load_deployed(app_ref: str, app_dir: str, code_dir: str) -> App:
-    """Imports the application. ``code_dir``: deployed code, which comes before that in ``app_dir``; "": none."""
+    """Imports the application. ``code_dir``: deployed code, which takes precedence over the code in ``app_dir``;
+    "": none."""
     if code_dir:
         sys.path.insert(0, app_dir)
     return load_app(app_ref, code_dir or app_dir or None)
@@ -376,7 +378,7 @@ def why_not_loaded(error: BaseException) -> str:
 
 
 def end(hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop) -> NoReturn:
-    """Lets the application clean up, and ends this process, even if that hangs."""
+    """Lets the application clean up, and ends this process, even if the clean-up hangs."""
     watchdog = threading.Timer(CLEAN_UP_S, os._exit, (0,))
     watchdog.daemon = True
     watchdog.start()

@@ -20,9 +20,9 @@ from oncekeeper.worker.causes import Cause
 
 ERROR_CHARS_MAX = 500
 TRACE_CHARS_MAX = 4000
-# Workers may be programs of others. Decoding refuses numbers that would stop the node further on.
+# A worker may be a third-party program. So decoding refuses numbers that would crash the node later.
 Count = Annotated[int, Meta(ge=0, le=2**47)]
-"""Also for milliseconds of the epoch: until the year 6429."""
+"""Also used for milliseconds since the epoch, for which it suffices until the year 6429."""
 
 
 class Mode(IntEnum):
@@ -56,15 +56,16 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes: int = 0  # how much a task may need; 0: no bound of its own
     app: str = ""  # the name of the application that declares it
     expires_ms: int = 0  # a task that has not started so long after it was due is cancelled; 0: never
-    stays: bool = False  # it runs beside other I/O handlers, whatever was measured: the code has kind="io"
+    stays: bool = False  # declared with kind="io", so it stays with the I/O handlers even if it computes
     takes: str = ""  # a digest of the names and types of its arguments; "": unknown
 
     @property
     def lane(self) -> str:
         """The lane in which its tasks wait.
 
-        Coroutines have a lane of their own, because an I/O process runs more of them than it has threads. So has
-        each handler whose tasks are pulled: its tasks must not wait for the programs of another handler."""
+        Coroutines have a lane of their own, because an I/O process runs more of them than it has threads. Each
+        handler whose tasks are pulled has its own lane, too: its tasks must not wait for the programs of another
+        handler."""
         if self.kind == "pulled":
             return pulled_lane(self.name)
         return "async" if self.is_async else self.kind
@@ -78,8 +79,9 @@ COMPUTING = "computing"
 """The lane of I/O handlers that were found to compute (node/coordinator/learned_classes.py). Their tasks run on
 threads, too, but in processes of their own, because only one thread of a process at a time can run Python code."""
 COMPUTING_AHEAD = 2
-"""How many more tasks may be claimed for this lane than it runs. One is ready when a process becomes free, because
-the ledger may answer slowly. And long tasks are never claimed for the last slot."""
+"""How many more tasks may be claimed for this lane than it runs. One extra task is ready when a process becomes
+free, because the ledger may answer slowly. The second is needed because long tasks are never claimed for the last
+slot."""
 
 APART = "apart"
 """The lane of tasks that were running in a shared process when it died. Any of them may have been the cause. So
@@ -87,7 +89,7 @@ from then on each runs, and is checked, in an I/O process that has no other task
 
 
 class RecentMean:
-    """The mean over single tasks of what the last reports say. Each further report counts for less.
+    """The mean per task of a value in the recent reports. The older a report is, the less it counts.
 
     A mean over the reports would be wrong: when a thread has to wait for a processor, a task of microseconds can
     take milliseconds, and is then reported alone."""
@@ -163,12 +165,12 @@ class Ended(IntEnum):
 
 
 class Culprit(IntEnum):
-    """Who may have caused that a task is in doubt, or that a check did not answer."""
+    """What may be to blame for a task in doubt, or for a check that did not answer."""
 
     ITSELF = 0
     NODE = 1  # it stopped, or lost its lease
     ANY_TASK = 2  # any of the tasks that shared the process
-    LATER_TASK = 3  # one that began after it had returned, in a process that runs one task at a time
+    LATER_TASK = 3  # a task that began after this one had returned, in a process that runs one at a time
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -197,14 +199,14 @@ class Report(msgspec.Struct, frozen=True):
     ended_ms: Count  # epoch, of the last
     busy_us: Count  # time spent in the handler, summed; 0: unknown (the worker died)
     pid: int
-    sampled: Count = 0  # for this many of the handler's last tasks, not always those of this report,
-    computed_us: Count = 0  # this is the processor time that they needed together
+    sampled: Count = 0  # how many recent tasks of the handler were measured; not always those of this report
+    computed_us: Count = 0  # the processor time that the sampled tasks needed together
     memory_bytes: Annotated[int, Meta(ge=-1, le=2**47)] = -1
     """How much one task of the handler needed; -1: not measured."""
 
 
 def readable(report: Report) -> Report:
-    """Returns the report of a program that is not ours, without results that nobody could read."""
+    """Returns a third-party worker's report without results that are too large or not JSON."""
     return msgspec.structs.replace(report, parts=tuple(map(_readable, report.parts)))
 
 

@@ -86,9 +86,9 @@ class TaggedOutput(io.TextIOWrapper):
 class ToNode(logging.Handler):
     """Sends log records to the node, each as one line, also if its text has several.
 
-    Of libraries it sends only warnings and errors: HTTP clients log each request at INFO,
-    with the secrets in its URL. The files and folders in ``own`` are no libraries, wherever they are installed.
-    Loggers to which the application or a library has given a log handler are left to that one.
+    From libraries it sends only warnings and errors, because HTTP clients log each request at INFO, with the
+    secrets in its URL. The files and folders in ``own`` do not count as libraries, wherever they are installed. It
+    skips the records of a logger to which the application or a library has given a log handler.
     """
 
     def __init__(self, output: TaggedOutput, own: tuple[str, ...]) -> None:
@@ -109,7 +109,7 @@ class ToNode(logging.Handler):
         try:
             trace = self._formatter.formatException(record.exc_info) if record.exc_info else ""
             text = _bounded(record.getMessage(), TEXT_BYTES_MAX)
-            # The mark has three bytes.
+            # Leave room for the ellipsis that marks the cut: it is one character, but three bytes.
             trace = _bounded(cut_start(trace, TRACE_BYTES_MAX - 2), TRACE_BYTES_MAX)
             self._output.write_record(_header(text, record.name, record.levelno, trace))
         except Exception:  # noqa: BLE001 - like all logging handlers, it prints the error and goes on
@@ -162,7 +162,7 @@ def logging_to_node(output: TaggedOutput) -> Iterator[Callable[[tuple[str, ...]]
             root.setLevel(logging.INFO)
 
     def configure(**options: Any) -> None:
-        if ours and options:  # without options it asks for less than it has
+        if ours and options:  # a call without options keeps our log handler
             handler, level = ours.pop()
             root.removeHandler(handler)
             if root.level == logging.INFO:
@@ -177,8 +177,8 @@ def logging_to_node(output: TaggedOutput) -> Iterator[Callable[[tuple[str, ...]]
 
 
 def own_folders(app: App, app_ref: str) -> tuple[str, ...]:
-    """Returns where the application's packages are, and ours: that of ``app_ref``, and those whose modules declare
-    its handlers."""
+    """Returns the folders of our package and of the application's packages. Those are the package of ``app_ref``,
+    the included ones, and those whose modules declare handlers."""
     names = {app_ref.partition(":")[0], __name__}
     for name in {getattr(handler.function, "__module__", "") for handler in app.handlers.values()}:
         # The function of a library may be a handler, too. Its module does not know the application.

@@ -1,16 +1,17 @@
-"""The reaper: the parent of one worker process. It ends only when all that the worker has started has ended, too.
+"""The reaper: the parent of one worker process. It ends only after every program that the worker started.
 
 A program that a task started in a session of its own survives when the worker's process group is killed. It could
 still take effect after a check had said "not yet". So the reaper becomes the parent of all orphans among the
 worker's descendants. When the worker has ended, in whatever way, it kills them. Until then it holds the lock of the
-worker's journal, and the node does not see the worker's end: no check is asked, and no testimony is given before.
+worker's journal, and the node does not see the worker's end. So the node runs no check and gives no testimony too
+early.
 
 The reaper also kills the worker when the node's lease has run out. A node that is paused (SIGSTOP, a stalled disk,
 an endless callback) cannot do that. And a worker cannot always stop itself: while a handler holds the interpreter
 lock, no other thread of its process runs. A worker that has never got a task is left alive.
 
 On macOS no process can adopt orphans. There the reaper kills the worker's process group, and the programs that
-have its mark (worker/strays.py). Nor does the worker die with its reaper there, so it holds the lock, too.
+have its mark (worker/strays.py). On macOS the worker also survives its reaper, so the worker holds the lock, too.
 
 The worker is forked off before most modules are imported, and before any thread is started.
 """
@@ -36,11 +37,12 @@ PR_SET_DUMPABLE = 4
 PR_SET_CHILD_SUBREAPER = 36
 TFD_TIMER_ABSTIME = 1  # linux/timerfd.h
 LIFE_AT = 168
-"""Where the work journal has the end of the node's lease (CLOCK_BOOTTIME, ns). 0: there is none, so nothing runs,
-and nothing must be killed."""
+"""The offset at which the work journal has the end of the node's lease (CLOCK_BOOTTIME, ns). 0: there is none, so
+nothing runs, and nothing must be killed."""
 UNUSED_AT = 176
-"""Where the work journal has 1 until the worker gets its first task. The node stores 0 before it sends the task,
-and the worker reads the lease after it got it. So if this is 1 after the lease has ended, no task has started."""
+"""The offset of a word in the work journal that is 1 until the worker gets its first task. The node stores 0 before
+it sends the task, and the worker reads the lease after it got it. So if this is 1 after the lease has ended, no
+task has started."""
 NO_LEASE_LOOK_NS = 100_000_000
 KILL_WORKER = USER_SIGNAL
 """The node sends it to the reaper. The node itself knows only the process group in which the worker began."""
@@ -67,7 +69,8 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
 
     ``output``: the end of the worker's output pipe that the node reads. The reaper keeps it open. Otherwise, when
     the node has died, a handler's ``print`` would fail before the worker is killed, and the journal would say that
-    the task had no effect. ``while_alive``: of another pipe, by whose end the node may notice ours."""
+    the task had no effect. ``while_alive``: the end of another pipe. It closes when the reaper exits, which the
+    node can notice."""
     die_with(node)
     lock = os.open(journal, os.O_RDWR | os.O_CLOEXEC)
     wait_for_lock(lock)  # waits until all of the slot's former process is gone
@@ -124,9 +127,10 @@ def _outlive_all(node: int, kill: Callable[[], None]) -> None:
 
 
 def _begin_group() -> None:
-    """Moves this process to a group of its own. It must not be paused with the node's, as by Ctrl-Z in a terminal.
+    """Moves this process to a group of its own. It must not be paused together with the node's group, as by Ctrl-Z
+    in a terminal.
 
-    The worker's group has our number. So another process begins the new group, and ends at once.
+    Our pid is already the id of the worker's group. So a short-lived child creates the new group, and we join it.
     """
     until_closed, open_end = os.pipe()
     other = os.fork()
@@ -173,7 +177,7 @@ def _guard(worker: int, kill: Callable[[], None], journal: int, over_ns: int) ->
             if not _is_unused(journal):
                 kill()
             over_ns = lease_ns
-        # The node does not tell of a new lease. It is longer than this pause.
+        # The node does not announce a new lease, so we poll. A lease lasts longer than NO_LEASE_LOOK_NS.
         at_ns = lease_ns if lease_ns > now_ns else now_ns + NO_LEASE_LOOK_NS
         spec = struct.pack("=qqqq", 0, 0, *divmod(min(at_ns, 2**62), 10**9))
         libc.timerfd_settime(timer, TFD_TIMER_ABSTIME, spec, None)
@@ -182,7 +186,7 @@ def _guard(worker: int, kill: Callable[[], None], journal: int, over_ns: int) ->
 
 
 def _guard_by_looking(worker: int, node: int, kill: Callable[[], None], journal: int, over_ns: int) -> int:
-    """Like ``_guard``, where the kernel reports nothing. Returns the worker's wait status."""
+    """Like ``_guard``, but by polling, for systems other than Linux. Returns the worker's wait status."""
     while not (ended := os.waitpid(worker, os.WNOHANG))[0]:
         lease_ns = _lease_ns(journal)
         is_over = lease_ns not in (0, over_ns) and lease_ns <= time.clock_gettime_ns(BOOT_CLOCK)

@@ -16,14 +16,14 @@ from oncekeeper.log.port import ResultLog, TaskLog, TaskResult, TooLarge, Unknow
 AGAIN_S = 0.2
 DROPPED = "the result was dropped"  # the notes of workers say so, too
 GAP_S = 0.004
-"""A busy worker leaves this much time between two small writes. Each write keeps submits out of an embedded log."""
+"""A busy worker leaves this much time between two small writes. Each write blocks submits to an embedded log."""
 SMALL_WRITE = 64  # results
 
 _log = logging.getLogger("oncekeeper.client")
 
 
 class Unstored(msgspec.Struct, eq=False):
-    """A result on its way to the log. The writer fills in how that has ended."""
+    """A result on its way to the log. The writer fills in the outcome, and then sets ``is_over``."""
 
     result: TaskResult
     is_over: bool = False
@@ -51,7 +51,8 @@ class ResultWriter:
         """Returns when all of ``mine`` are over. While the log cannot be reached it tries again, and calls
         ``on_outage`` once.
 
-        TimeIsUp may end this at any line. So a thread only sets flags for the others, and takes nothing from them.
+        TimeIsUp may end this at any line. So a thread that writes the results of other threads only sets their
+        flags, and never removes them from ``_waiting``.
         """
         thread, is_told = threading.get_ident(), False
         try:
@@ -72,13 +73,14 @@ class ResultWriter:
             time.sleep(early_s)
         callers = list(self._waiting.values())
         is_over = self._write([each for some in callers for each in some if not each.is_over])
-        # Only if other threads have results, too. Tasks that run one after the other would wait in vain.
+        # Leave a gap only if other threads have results, too. A single thread would gain nothing by waiting.
         self._next_s = time.monotonic() + GAP_S if len(self._waiting) > 1 else 0.0
         return is_over
 
     def _write(self, some: Sequence[Unstored]) -> bool:
         """Returns False if the log cannot be reached."""
-        # An attempt that was given up may still be here. PostgreSQL refuses two rows of one task in a statement.
+        # Keep one result for each task. That of an abandoned attempt may still be waiting, and PostgreSQL refuses
+        # two rows of one task in a statement.
         results = list({each.result.id: each.result for each in some}.values())
         try:
             self._client().with_log(lambda log: self._keep(log, results))

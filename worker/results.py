@@ -1,9 +1,9 @@
 """Keeps what handlers return for the tasks after them (``keep_result=True``), in the task log. Also looks up
 what earlier attempts have submitted (oncekeeper/submits/owned_records.py).
 
-The worker stores a result before it marks the task as finished. So whoever learns that the task was executed, from
-the worker's report or from its work journal, can rely on the result. Only if the worker dies between the effect and
-this write, the result is lost; then the task is in doubt, and its check may tell the result again (``Found``).
+The worker stores a result before it marks the task as finished. So the result is there when the worker's report or
+its work journal says that the task was executed. The result is lost only if the worker dies between the effect and
+this write. Then the task is in doubt, and its check may supply the result (``Found``).
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class KeptResults:
 
     def keep(self, task: CurrentTask, text: bytes) -> str:
         """Stores a result durably. While the log cannot be reached, tries again until the task's time to run is
-        over; then the task is in doubt. It has OUTAGE_S at least. Returns a note if the result is too large for
-        the log."""
+        over; then the task is in doubt. The task gets at least OUTAGE_S for that. Returns a note if the result is
+        too large for the log."""
         mine = Unstored(TaskResult(task.id, task.handler, text))
         self.writer.store([mine], lambda: task.extend(OUTAGE_S))
         if mine.error is not None:
@@ -95,7 +95,8 @@ class KeptResults:
                 return False
             except (LogUnusable, SubmitFailed) as error:
                 if time.monotonic() > until:
-                    # No other error, because the handler's retry_on may not name it. Then the task would be dead.
+                    # Raise Retry, because the handler's retry_on may exclude any other error. Then the task would
+                    # be dead.
                     raise Retry(
                         f"the handler has not started, because the log is out of reach: {error}"
                     ) from error
@@ -139,7 +140,7 @@ class KeptResults:
         return results
 
     def _missing(self, task_id: TaskId, told: Mapping[str, Any], had_failed: bool) -> Exception:
-        """``had_failed``: when this attempt began."""
+        """Returns the error for a missing result. ``had_failed``: that task had failed when this attempt began."""
         text = f"task {id_text(task_id)}"
         if told["state"] == "cancelled":
             return TaskCancelled(f"{text} was cancelled")

@@ -2,7 +2,7 @@
 
 By Little's law, the number of tasks that run at a time is their rate times their duration. If N running tasks use
 the share u of the interpreter, then N * 0.9 / u tasks of the same kind use nine tenths of it. More would only make
-each other slower. So tasks that wait for others get many threads, and tasks that compute get few.
+each other slower. So tasks that mostly wait get many threads, and tasks that compute get few.
 
 Source: Little, "A Proof for the Queuing Formula L = λW", Operations Research 9 (3), 1961.
 """
@@ -17,7 +17,7 @@ USED_SHARE = 0.75  # of the room: with fewer running tasks, nothing is learned
 MEMORY_SHARE = 0.5  # of memory_bytes_max that running tasks may need together
 SHARES = 3
 """The largest of so many measurements counts. A single one may miss that threads wait for the interpreter."""
-QUIET_LOOKS = 200  # with hardly any tasks; then the room is halved
+QUIET_LOOKS = 200  # after so many measurements in a row with few tasks, the room is halved
 
 
 class Room:
@@ -51,7 +51,7 @@ class Room:
 
 
 class SharedMemory:
-    """How much memory the tasks of a process need that runs several at a time.
+    """Estimates the memory that a task needs, in a process that runs several tasks at a time.
 
     How much each of them needs is known only while all are of the same handler. Then it is what the process has
     grown since it was idle, divided by the number of tasks."""

@@ -1,4 +1,4 @@
-"""What handlers find around them. Workers and the cluster in memory (chaos/testing/) both set it up here."""
+"""The environment in which handlers run. Workers and the cluster in memory (chaos/testing/) both set it up here."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _log = logging.getLogger("oncekeeper.worker")
 @contextmanager
 def as_a_worker(results: KeptResults) -> Iterator[TaskHost]:
     """Inside of this context, this process can run handlers. Use it in a ``with`` statement, or keep a reference to
-    it: Python ends a context that nothing refers to."""
+    it: Python closes a context manager that nothing refers to."""
     hosts.append(host := TaskHost(results))
     inherited.pass_on()
     try:
@@ -73,8 +73,8 @@ def task_context() -> Context:
 def with_own_app_context(calls: Calls) -> Calls:
     """If an application context of Flask is pushed now, returns calls that give each task and check a new one.
 
-    Flask's extensions keep their state for each context: Flask-SQLAlchemy its ``db.session``. With one context for
-    all, tasks would commit and roll back each other's rows."""
+    Flask's extensions keep their state for each context: for example, Flask-SQLAlchemy keeps ``db.session`` there.
+    With one context for all, tasks would commit and roll back each other's rows."""
     flask = sys.modules.get("flask")
     if flask is None or not flask.has_app_context():
         return calls

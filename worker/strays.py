@@ -20,8 +20,8 @@ VARIABLE = "OK_WORK_JOURNAL"
 
 
 def mark_of(journal: str | int) -> str:
-    """Returns the variable's value for a journal (its path or descriptor). Paths repeat in containers; this does
-    not."""
+    """Returns the variable's value for a journal (its path or descriptor). It is the device and inode, because two
+    containers may use the same path."""
     found = os.stat(journal)
     return f"{found.st_dev}:{found.st_ino}"
 

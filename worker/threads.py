@@ -45,7 +45,7 @@ STORING_NS = 20_000_000  # after so long, other threads go on in place of one th
 IDLE_S = 60.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_NS_MIN = 500_000
-MEASURE_LONE_NS = 100_000_000  # how often for quick tasks that come one by one: it takes longer than they do
+MEASURE_LONE_NS = 100_000_000  # the same for quick, single tasks: measuring costs more than they do
 FULL, IDLE = 0.95, 0.7  # shares of the interpreter's time that all threads use together
 _CHECKED = {True: Ended.TRUE, False: Ended.FALSE, None: Ended.UNSURE}
 
@@ -54,9 +54,9 @@ class Pace(msgspec.Struct):
     """How many threads run the tasks of one handler at the same time.
 
     Until that was measured, every task gets a thread of its own. If the threads use the interpreter nearly all the
-    time, half of them may be enough. From the measurement alone one cannot tell, because threads that wait for the
-    interpreter's lock look like threads that wait for others. So it is tried. If the threads leave the interpreter
-    idle, there are more of them, as many as would keep it busy, but at most twice as many.
+    time, half of them may be enough. The measurement cannot show that, because waiting for the interpreter's lock
+    looks like waiting for I/O. So we halve the number and measure again. If the threads leave the interpreter idle,
+    we raise the number to what would keep it busy, but at most double it.
     """
 
     threads: int = THREAD_CELLS
@@ -83,8 +83,8 @@ class Pace(msgspec.Struct):
 def thread_times() -> tuple[int, int]:
     """Returns for how long this thread has computed, and for how long it has waited for a processor (ns)."""
     try:
-        # Not kept open, because a handler may close any descriptor. The kernel brings the first number, the time of
-        # computing, up to date only every few milliseconds. So it is not taken from here.
+        # Not kept open, because a handler may close any descriptor. The file's first number is the computing time,
+        # but the kernel updates it only every few milliseconds. So we use thread_time_ns for that.
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             queued = int(file.read().split()[1])
     except (OSError, ValueError, IndexError):  # a kernel without this file
@@ -123,20 +123,20 @@ class HandlerThreads:
         self._queue: deque[tuple[Batch, Pace]] = deque()
         self._free = list(range(THREAD_CELLS - 1, -1, -1))  # numbers for new threads
         self._threads = 0  # how many exist
-        self._started = 0  # all of them have lower numbers
+        self._started = 0  # every thread's number is below this
         self._awake = 0  # threads that run tasks, without those in slow ones
         self._asleep = 0
         self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._thread_ids: dict[int, int] = {}
         self._batches: dict[int, Batch] = {}  # what each thread works on
-        # Has a thread's number while TimeIsUp may be raised in its task. Only one can take the number out: the
-        # thread itself, when its task has ended, or the event loop, to interrupt the task.
+        # Has a thread's number while TimeIsUp may be raised in its task. Only one of two can take the number out:
+        # the thread itself, when its task has ended, or the event loop, to interrupt the task.
         self._interruptible: dict[int, int] = {}
         self._interrupted: set[int] = set()
         self._slow = bytearray(THREAD_CELLS)  # 1: this thread's task is slow, so it does not count as awake
         # Threads that store results, and since when. They are slow, but count as awake for tasks that keep results:
-        # more threads would only wait for the same write, and take the interpreter from it.
+        # more threads would only wait for the same write, and slow it down by using the interpreter.
         self._storing: dict[int, int] = {}
 
     def pace(self, handler: str, mode: Mode) -> Pace:
@@ -172,8 +172,8 @@ class HandlerThreads:
         self._interrupted.add(thread)
 
     def _was_interrupted(self, thread: int) -> bool:
-        """Returns True when TimeIsUp cannot be raised in this thread any more. If it was not raised yet, raises it:
-        then call this again."""
+        """Waits until TimeIsUp cannot be raised in this thread any more, and returns True. If a TimeIsUp is still
+        pending, Python raises it here; the caller must then call this again."""
         while thread not in self._interrupted:
             time.sleep(0)
         time.sleep(0)  # Python raises the error after a call, at the latest
@@ -181,7 +181,7 @@ class HandlerThreads:
         return True
 
     def extend(self, task: CurrentTask, until_ns: int) -> bool:
-        """Gives a task time until then. Returns False if no thread runs it."""
+        """Lets a task run until ``until_ns``. Returns False if no thread runs it."""
         cells = self._journal.cells
         with self._lock:
             for thread, batch in list(self._batches.items()):
@@ -225,7 +225,8 @@ class HandlerThreads:
             return False
         batch, pace = self._queue[0]
         waiting = len(batch.positions) + len(self._queue) - 1
-        # The room may have become smaller than the number of long tasks that run. Short ones do not wait for them.
+        # The room may have become smaller than the number of long tasks that run. Short tasks must not wait for
+        # those, so they may exceed the room.
         room = self._room.tasks if batch.work.is_long else self._room.most
         # Threads that are on their way will take tasks, too. Without them in the count, each would wake the next.
         needed = min(
@@ -386,7 +387,7 @@ class HandlerThreads:
         decode, new_context, child = calls.decode, self._context.copy, forked
         run = partial(calls.check, wait=self._wait) if is_check else calls.run
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
-        done = Ended.UNSURE if is_check else Ended.DONE  # after a None
+        done = Ended.UNSURE if is_check else Ended.DONE  # the outcome if the call returns None
         start_cell, task_cell = 2 * thread, 2 * thread + 1
         take, end = batch.positions.popleft, self._ended.append
         ran = 0
@@ -410,7 +411,7 @@ class HandlerThreads:
             states[position] = started  # before decoding, which may crash the process, too
             try:
                 arguments = decode(bodies[position])
-            except BaseException as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
+            except BaseException as error:  # noqa: BLE001 - decoding runs the user's code; the task is invalid
                 states[position] = failed
                 end(
                     End(batch, position, now, now, done if is_check else Ended.INVALID, None, one_line(error))

@@ -13,8 +13,8 @@ death of the machine, so the header has the machine's boot id.
   of its running tasks began. So the node finds tasks that exceed their time-to-run, without a message for each
   task. The cells are at the end of the file, and are no evidence.
 - A thread of the worker stores the *pulse* once a second while tasks run: the time, and the processor time of its
-  process. If the process goes on computing without it, a task keeps Python's interpreter lock. The event loop of
-  its coroutines stores the time, too. If only that one is old, a coroutine blocks the loop.
+  process. If the process keeps computing but the pulse stops, a task is holding Python's interpreter lock. The
+  event loop stores a time of its own. If only the loop's time is old, a coroutine is blocking the loop.
 - The node stores the *lease*: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
   task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
   The worker's reaper (worker/reaper.py) kills the worker then, unless it is still *unused*.
@@ -94,7 +94,7 @@ def entry_crc(fence: int, mode: int, data_at: int, runs: int, keys: int, count: 
 
 
 def extend_cell(cells: memoryview, cell: int, ttr_ms: int, until_ns: int) -> None:
-    """Lets the task in this cell run until then, by telling a later start. Never shortens its time."""
+    """Lets the task in this cell run until ``until_ns``, by storing a later start time. Never shortens its time."""
     cells[2 * cell] = max(cells[2 * cell], until_ns - ttr_ms * 1_000_000)
 
 
@@ -201,7 +201,7 @@ class Journal:
         return -(-(16 * len(ids.runs) + KEY_BYTES * len(ids.keys) + count) // GRANULE) * GRANULE
 
     def set_lease(self, until_ns: int, may_start: bool = True) -> None:
-        """Lets the process live until then, and start tasks if ``may_start``."""
+        """Lets the process live until ``until_ns``, and start tasks if ``may_start``."""
         self._words[LIFE_AT // 8] = until_ns
         self._words[LEASE_AT // 8] = until_ns if may_start else 0
 
@@ -210,8 +210,8 @@ class Journal:
 
     @property
     def pulse(self) -> tuple[int, int, int]:
-        """When the worker's thread was last here, how long the process had computed then, and when its event loop
-        was last here (ns)."""
+        """The time of the worker's last pulse, its processor time then, and the time of its event loop's last pulse
+        (all in ns)."""
         at = PULSE_AT // 8
         return self._words[at], self._words[at + 1], self._words[at + 2]
 
@@ -248,7 +248,7 @@ class WorkerJournal:
         self._pulse[1] = time.process_time_ns()
 
     def turn(self) -> None:
-        """Called by the event loop."""
+        """Stores the event loop's pulse. Only the event loop calls this."""
         self._pulse[2] = time.clock_gettime_ns(BOOT_CLOCK)
 
     def states(self, states_at: int, count: int) -> memoryview:
