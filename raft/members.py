@@ -9,8 +9,8 @@ Of two nodes, the one that was added later dials, because the other one may not 
 A name that was removed is never used again. The removed node may still run somewhere, and give votes under that
 name.
 
-An *observer* has no vote. It does all else that other members do, and no command has to wait for it. Each new node
-observes until it has caught up, and some do for good.
+An *observer* has no vote. It does everything else that other members do, and no command has to wait for it. Each
+new node is an observer until it has caught up, and some stay observers permanently.
 
 People do not give or take votes themselves. They write into the list what shall happen (``Member.wish``), and the
 leader does it, one step after the other (``next_step``). So a change goes on if its leader dies.
@@ -44,14 +44,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     wake: int = 0
     votes: bool = True
     wish: str = STAY
-    """What the leader shall do with this member next: give it a vote when it has caught up, make it an observer for
-    good, or remove it."""
+    """What the leader shall do with this member next: give it a vote when it has caught up, make it a permanent
+    observer, or remove it."""
     replaces: str = ""
     """The member that shall be removed when this one has caught up."""
 
     @property
     def observes(self) -> bool:
-        """Whether it has caught up, and works without a vote for good."""
+        """Whether it has caught up, and stays an observer permanently."""
         return not self.votes and self.wish == STAY
 
     def dials(self, other: Member) -> bool:
@@ -150,7 +150,7 @@ def why_not(old: Members, new: Members, leader: str) -> str:
 def next_step(
     members: Members, leader: str, can_vote: Callable[[str], bool], is_gone: Callable[[str], bool]
 ) -> Step:
-    """Returns what the leader does next so that the members' wishes come true.
+    """Returns the leader's next step towards what the members' ``wish`` fields ask for.
 
     ``can_vote``: whether a node has caught up. ``is_gone``: whether a node without a vote has ended its work."""
     for member in members.all:
@@ -171,8 +171,9 @@ def next_step(
             if heirs:
                 return HandOver(heirs[0])
         elif member.votes:
-            # First only its vote ends, so that it learns of that, and ends its work in order. If no majority of the
-            # others could commit that, there might never be a leader again.
+            # First take away only its vote, so that the node learns of the change and ends its work cleanly. Do so
+            # only if a majority of the remaining voters has caught up. Otherwise there might never be a leader
+            # again.
             rest = [other.name for other in members.all if other.votes and other.name != member.name]
             if 2 * sum(name == leader or can_vote(name) for name in rest) > len(rest):
                 return members.with_member(replace(member, votes=False))

@@ -271,8 +271,8 @@ ledger has version 3, which stops these programs (raft/ledger/versions.py)."""
 VERSION: Final = 3
 """First byte of a command that raises the state machine's version.
 
-Programs that know no versions stop when they meet this kind, and they must: otherwise they would ignore the
-command, and apply other rules than the rest of the cluster."""
+Older programs that know no versions stop when they meet this kind. That is intended: otherwise they would ignore
+the command, and apply other rules than the rest of the cluster."""
 KINDS: Final = frozenset((PAYLOAD, NO_OP, MEMBERS, VERSION))
 FOR_THE_MACHINE: Final = frozenset((PAYLOAD, VERSION))
 TOKEN_END: Final = 17

@@ -71,8 +71,8 @@ class Proposals:
     _pending_max: int
     _pending_bytes_max: int
     origin: int = field(factory=lambda: secrets.randbelow(INDEX_MAX) + 1)
-    """Random, and new at each start. With an earlier origin, an old entry in the log could be taken for one of our
-    new proposals."""
+    """Random, and new at each start. If we reused an earlier origin, an old entry in the log could be taken for one
+    of our new proposals."""
 
     _sequence = 0
     _queue: deque[Pending] = field(factory=deque, init=False)
@@ -257,6 +257,6 @@ class Proposals:
                 else:
                     self._resolve(pending, Unknown("no answer in time"))
         if not self._pending:
-            self._deadlines.clear()  # otherwise the timer would fire once for each step in which one was proposed
+            self._deadlines.clear()  # otherwise the timer would still fire for proposals that have their outcome
         if self._deadlines:
             self._arm(min(self._deadlines))

@@ -325,14 +325,14 @@ class Replica:
         return max(self.members, self._met, key=lambda each: each[0])
 
     def meet(self, index: int, members: Members) -> None:
-        """Takes a list that another node has reported, and accepts links of its members until our log has it.
+        """Accepts links from the members of a list that another node has reported, until our own log has that list.
 
         If this node was away while members changed, the leader may be one that it does not know."""
         self._met = (index, members)
         self._follow_members()
 
     def has_caught_up(self, name: str) -> bool:
-        """Whether this node may get a vote, or lead. Only the leader knows that."""
+        """Whether the node ``name`` may get a vote, or lead. Only the leader knows that."""
         return self._engine is not None and self._engine.has_caught_up(name)
 
     def hand_over(self, to: str) -> None:

@@ -21,8 +21,8 @@ class ReplicaConfig:
     secret: bytes
     listen: Address
     members: Members
-    """All nodes, this one too. It counts until the log has another list (raft/members.py). Its addresses count as
-    long as this replica runs. They may be other ways to the nodes, such as a proxy."""
+    """All nodes, including this one. This list is in force until the log has another one (raft/members.py). Its
+    addresses are used even after that, because they may be other routes to the nodes, such as a proxy."""
     data_dir: Path
     unborn: Path | None = None
     """A file outside of ``data_dir`` that exists as long as this replica has never stored anything.

@@ -2,8 +2,8 @@
 
 The engine (raft/consensus/engine.py) is one object. Its classes inherit from each other, one in each module:
 LibraryCore (pysyncobj.py: PySyncObj and our access to it), EngineBase (this module), Memberships (membership.py),
-Snapshots (snapshot_transfer.py), Replication (replication.py), Elections (election.py), and Engine (engine.py:
-proposals, applying entries, and ``step``).
+SnapshotTransfer (snapshot_transfer.py), Replication (replication.py), Elections (election.py), and Engine
+(engine.py: proposals, applying entries, and ``step``).
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class Limits:
     uncommitted_entries: int = 200_000
     uncommitted_bytes: int = 128 * 1024 * 1024
     transfer_compactions: int = 8
-    """While a peer is sent a snapshot, the journal keeps the entries behind it, for this many further snapshots.
+    """While we send a snapshot to a peer, the journal keeps the entries after it, for up to this many compactions.
 
     Otherwise a peer whose transfer takes longer than the time between two snapshots would need the next one too,
     and so on for ever."""
@@ -178,7 +178,7 @@ class Ports:
 
     node_id: str
     members: Members
-    """The configured list. It counts until the log has another one."""
+    """The configured list of members. It is in force until the log has another list."""
     machine: StateMachine
     journal: EntryLog
     snapshots: SnapshotFiles
@@ -242,7 +242,7 @@ class EngineBase(LibraryCore):
                 "appendEntriesPeriod": timings.heartbeat_ms / 1000,
                 "raftMinTimeout": timings.election_ms_min / 1000,
                 "raftMaxTimeout": timings.election_ms_max / 1000,
-                # PySyncObj's default of 30 s would leave a leader without followers in office for so long.
+                # PySyncObj's default of 30 s would let a leader that has no followers stay leader for that long.
                 "leaderFallbackTimeout": timings.fallback_ms / 1000,
                 "connectionTimeout": 60.0,
             },

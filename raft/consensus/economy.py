@@ -1,21 +1,21 @@
-"""Economy: while entries come steadily and nobody waits for news of them, the leader sends fewer messages.
+"""Economy: the leader sends fewer messages while entries come steadily, and only their proposers wait for them.
 
 With small entries, the cost of an entry is that of its messages and syncs. Without economy every follower gets each
-entry, syncs it, answers, and gets a second message with the commit index. But only the proposer waits for it. So in
-economy:
+entry, syncs it, answers, and gets a second message with the commit index. But only the proposer waits for the
+commit. So in economy:
 
 - An entry goes at once only to its proposer, and to as many *helpers* as a majority needs. If their answers are
   late, all followers get the entry, and another follower becomes a helper.
 - All else waits for the next *round*, at most ``Timings.round_ms``: entries for the other followers, and the commit
-  index for those that have proposed nothing.
+  index for followers that have proposed nothing.
 - If the leader and one follower are a majority, and the leader's disk is quick, the leader syncs a follower's entry
   before it sends it, and says so. Then the follower commits the entry itself, and answers only when it is asked
   (raft/consensus/replication.py has the argument).
 
 This module decides only when a message is sent, so it cannot make Raft unsafe. But a replica that has proposed
-nothing may learn of a commit up to three rounds later. So there is economy only while all voters are *patient*: a
-node on which somebody waits for the entries of others objects, and that ends the economy at once. Programs that do
-not know economy never say that they are patient.
+nothing may learn of a commit up to three rounds later. So there is economy only while all voters say that they are
+*patient*. A node stops saying so when a caller there waits for another node's entries, and that ends the economy at
+once. Older releases do not know economy, and never say that they are patient.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from pysyncobj.node import Node
 from oncekeeper.raft.consensus.base import Timings
 
 QUICK_SYNC_S: Final = 0.001
-"""A sync before the send delays the proposer by more than the two messages that it saves, if it takes longer."""
+"""If a sync takes longer than this, syncing before the send costs the proposer more than two messages would."""
 
 
 @define(eq=False, slots=False)
 class Economy:
-    """What a leader knows and plans for its economy. Each term of office has a new one."""
+    """What a leader knows and plans for its economy. Each time that a node becomes leader, it gets a new object."""
 
     _timings: Timings
 
@@ -50,7 +50,7 @@ class Economy:
     _late_index = 0  # the entry that must be committed by then
     _round_at = inf
     _round_index = 0  # the last entry at the last round
-    _slow_share = 0.0  # of the last syncs. A mean of their times would follow a single long one
+    _slow_share = 0.0  # of recent syncs; not a mean time, which a single long sync would distort
 
     def beat(self, last: int, are_patient: bool) -> None:
         """Decides at each heartbeat whether there is economy until the next one."""
@@ -66,7 +66,7 @@ class Economy:
         return self._slow_share < 0.5
 
     def helpers(self, followers: Collection[Node], count: int, commit: int, now: float) -> Collection[Node]:
-        """Returns those of the connected followers that must have all entries up to ``needed`` now."""
+        """Returns the connected followers that must have all entries up to ``needed`` now."""
         if commit >= self.needed:
             self._late_at = inf
             return ()

@@ -7,31 +7,31 @@ answers of one voter count once; a candidate with an old term is told the presen
 for a while reads its messages before it tries an election.
 
 **A voter that lost its journal** has forgotten which entries it acknowledged, and for whom it voted, perhaps in
-terms that it does not know. Until that cannot matter any more, it gives no vote, and its acknowledgements do not
+terms that it does not know. As long as this loss can matter, it gives no vote, and its acknowledgements do not
 count for a commit (AppendReply.learning). It is not enough that it has caught up with a leader. Another leader may
 have replaced that one in a term that the voter has forgotten, and with the voter's help the old leader would have a
 majority again.
 
 So the voter makes up a new entry, the *proof*, and asks the leader to append it. When the proof is committed, a
-majority that does not include this voter has stored it, later than everything that the voter has forgotten. That
-majority has a member in common with every majority to which the voter ever belonged. So the voter never took part
-in a term above this leader's. And the leader's log, which the voter now has up to the proof, contains every entry
-that was committed with the voter's help. (Recovery in Viewstamped Replication uses the same argument: Liskov and
-Cowling 2012, section 4.3.) In a cluster of three voters, both others are needed for this.
+majority that does not include this voter has stored it. They stored it after all the events that the voter has
+forgotten. That majority has a member in common with every majority to which the voter ever belonged. So the voter
+never took part in a term above this leader's. And the leader's log, which the voter now has up to the proof,
+contains every entry that was committed with the voter's help. (Recovery in Viewstamped Replication uses the same
+argument: Liskov and Cowling 2012, section 4.3.) In a cluster of three voters, both others are needed for this.
 
-**A newborn voter** found its whole directory empty: the node is new, or its disk was replaced. It has no term, so
-it asks for votes in term 1. A cluster that has run before is past that term, and refuses. A newborn voter votes
-only in term 1, and becomes a candidate only if all other voters agree. Then all of them are empty, and nobody has
-entries that this voter has forgotten. If it learns of a term in any other way, the cluster has run before, and it
-goes on as a voter that lost its journal.
+**A newborn voter** found its whole directory empty: the node is new, or its disk was replaced. It has no term yet,
+so it asks for votes in term 1. A cluster that has run before is past that term, and refuses. A newborn voter votes
+only in term 1, and becomes a candidate only if all other voters agree. Then all of them are empty, and no node has
+entries that this voter has forgotten. If the newborn voter learns of a term in any other way, the cluster has run
+before. It then continues as a voter that lost its journal.
 
 **With two voters**, the one that lost its journal votes for the other one, and its acknowledgements count, because
 otherwise there could never be a leader. This is safe: every commit needed both voters, so the other one has all
 committed entries. A forgotten vote does no harm either: only the other voter can have become leader by it, or have
 voted in the same term, and it remembers that. The voter that lost its journal does not become a candidate before it
-has caught up. If both lost their journals, there must be no leader. So it does not vote for a newborn voter either,
-which may have lost its journal too. A voter that lost its journal does not know how many voters there are now. The
-other one does, and says so (``is_pair`` in raft/consensus/membership.py).
+has caught up. If both lost their journals, there must be no leader. So such a voter does not vote for a newborn
+voter either, which may have lost its journal too. A voter that lost its journal does not know how many voters there
+are now. The other one does, and says so (``is_pair`` in raft/consensus/membership.py).
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ class Elections(Replication):
         super().__init__(ports)
 
     def gives_vote(self, term: int, pair: bool) -> bool:
-        """Whether we may vote for a candidate of this term. ``pair``: it says that we two are the only voters.
+        """Whether we may vote for a candidate of this term. ``pair``: it says that there are only two voters.
 
-        The module says when a voter that lost its journal may. An observer may, too: it may have a vote
-        already, and not know it yet (raft/consensus/membership.py)."""
+        The module's docstring says when a voter that lost its journal may vote. An observer may vote, too, because
+        it may have become a voter without knowing it yet (raft/consensus/membership.py)."""
         return not self.learns or (pair and term > FIRST_TERM)
 
     def _guard_against_stall(self) -> None:
@@ -180,7 +180,7 @@ class Elections(Replication):
     # --- handing over ---------------------------------------------------------------------------------------------
 
     def hand_over(self, to: str) -> None:
-        """Lets another voter lead, without the time that an election costs. Does nothing if we do not lead.
+        """Lets another voter lead, without waiting for an election timeout. Does nothing if we do not lead.
 
         We append nothing more until that voter has all our entries and has won, or for one election timeout."""
         if self.is_leader and self._nodes.get(to) in self._SyncObj__otherNodes:

@@ -66,7 +66,7 @@ APPLY_BATCH: Final = 32
 
 
 class Engine(Elections):
-    """The consensus engine of one replica. Not for use by several threads. The module says when to call what."""
+    """The consensus engine of one replica. Not for use by several threads. See the top of this file for its use."""
 
     def __init__(self, ports: Ports) -> None:
         self._forwarded: list[bytes] = []
@@ -242,7 +242,7 @@ class Engine(Elections):
             case TakeOver():
                 self._on_take_over(node, m)
             case _:
-                pass  # Stale: ``receive`` has adopted its term already
+                pass  # StaleTerm: ``receive`` has adopted its term already
 
     def _SyncObj__onMessageReceived(self, node: Node, message: object) -> NoReturn:
         # PySyncObj gets messages here that its transport has unpickled, which lets any peer run code. Our transport
@@ -369,7 +369,7 @@ class Engine(Elections):
                     f"the state machine failed on the entry at index {index}: {error!r}"
                 ) from error
         if kind == MEMBERS:
-            return True  # a refused one has become a no-op, whose result is None
+            return True  # a refused list has become a no-op, whose result is None
         if kind != NO_OP:
             # No leader appends such an entry, so its first byte must have been damaged. All replicas ignore it. If
             # they stopped instead, every node would stop again at each start, for ever. If only this replica's copy

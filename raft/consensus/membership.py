@@ -10,12 +10,13 @@ A leader appends a list only if all of this holds:
 - At most one voter comes or goes. So every majority before the change has a member in common with every
   majority after it, and there are never two leaders in a term.
 - The list before it is committed.
-- The leader has committed an entry of its own term. Without this rule, of two leaders that each change one
-  voter, both could have a majority (Ongaro, "bug in single-server membership changes", raft-dev, July 2015).
-- The leader keeps its own vote. A leader that shall go hands over first (``TakeOver``). So a leader always
+- The leader has committed an entry of its own term. Without this rule, two leaders that each change one voter could
+  both have a majority (Ongaro, "bug in single-server membership changes", raft-dev, July 2015).
+- The leader keeps its own vote. A leader that must leave hands over first (``TakeOver``). So a leader always
   counts as one of the voters.
-- A new voter has caught up. Otherwise the cluster could commit nothing until it has. And the list before says that
-  it shall get its vote. So two voters know that they are the only ones, however many observers there are.
+- A new voter has caught up. Otherwise the cluster might commit nothing until it has. Also, the previous list
+  already announces that this node will get a vote. So two voters can know that they are the only ones, however many
+  observers there are.
 
 **Who may vote.** Only a candidate's own list decides whose votes it counts. A replica votes for every candidate
 whose log is complete enough, whatever the replica's own list says, because that list may be older than the
@@ -42,7 +43,8 @@ from oncekeeper.raft.messages import NO_OP, TOKEN_END, Malformed, token
 log = logging.getLogger(__name__)
 
 CAUGHT_UP_ENTRIES: Final = 1000
-"""A node may get a vote when it lacks fewer entries than this. It gets them while the change is committed."""
+"""A node may get a vote when it lacks fewer entries than this. It gets the rest while the change is being
+committed."""
 _HEAD: Final = struct.Struct(">6sI")
 _MAGIC: Final = b"OKlist"
 
@@ -76,7 +78,7 @@ class Memberships(EngineBase):
     def is_pair(self) -> bool:
         """Whether the cluster surely has two voters only, as far as this replica can know.
 
-        Any list since the last entry that we know to be committed may be the one that counts. And a node that is
+        Any list since the last entry that we know to be committed may be the one in force. And a node that is
         being added may have got its vote since our list was made."""
         return all(
             sum(member.votes or member.wish == GET_VOTE for member in members.all) == 2
@@ -171,8 +173,8 @@ class Memberships(EngineBase):
 
 
 def with_list(kept: tuple[int, Members], pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Puts a list of members before the state in a snapshot. The configured list, at index 0, is left out: so
-    snapshots of clusters that never changed their members have the bytes that they always had."""
+    """Puts a list of members before the state in a snapshot. The configured list, at index 0, is left out, so that
+    snapshots keep their older format as long as the members never change."""
     index, members = kept
     if index:
         row = encode_change(MembersChange(index, members))

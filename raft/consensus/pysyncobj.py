@@ -197,8 +197,8 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         clock: Callable[[], float],
         conf: dict[str, Any],
     ) -> None:
-        """``node``: this one, also if it has no vote. The library gives votes only if it knows itself, and an
-        observer may have to vote (raft/consensus/membership.py)."""
+        """``node``: our own node, even if it is an observer. The library gives votes only if it has a node of its
+        own, and an observer may have to vote (raft/consensus/membership.py)."""
         check_library()
         self.clock = clock
         # Without appendEntriesUseBatch the library would open a pipe to wake its poller.

@@ -1,7 +1,7 @@
-"""Removes members in a store that no replica uses. A cluster is recovered on one machine like this.
+"""Removes members from the store of a stopped replica. The recovery of a cluster on one machine uses this.
 
 The members that left cannot be asked, and most of the old voters may be among them. So this breaks the rule that
-only one vote changes at a time (raft/consensus/membership.py). It is right only if the removed nodes never run
+only one vote changes at a time (raft/consensus/membership.py). It is safe only if the removed nodes never run
 again, or only with an empty store.
 """
 
@@ -18,8 +18,8 @@ from oncekeeper.raft.storage.store import open_store
 
 
 def last_entry(store: Path, cluster_id: str) -> tuple[int, int]:
-    """Returns term and index of the last entry; (0, 0) if the store is empty, or has not caught up with the others
-    since it was. Raises like ``open_store``."""
+    """Returns term and index of the last entry; (0, 0) if the store is empty, or was emptied and has not caught up
+    since. Raises like ``open_store``."""
     journal, _ = open_store(store, cluster_id, has_peers=False)
     try:
         if journal.rejoining or not journal.getCurrentTerm():

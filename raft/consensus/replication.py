@@ -13,14 +13,17 @@ Observers get entries with the heartbeats. Only an observer that waits for the o
 at once. Otherwise each command would cost the leader a message to each of fifty observers. Under steady
 traffic the leader holds back messages to voters, too (raft/consensus/economy.py).
 
-**A follower that commits by itself.** An entry is committed when a majority has stored it in the term in which it
-was made, whoever learns of that first (Raft dissertation, 3.6.2). An append that is ``stored`` says: the leader has
-synced its log up to the last of these entries, which is of its own term; its list of members is committed, and has
-three voters at most, the receiver among them. The receiver accepts the append only in that term. So when it has
-synced the entries, it knows what the leader would know from its answer: both have them, and every later leader
-needs the vote of one of the two. A list that the leader appends meanwhile changes nothing. It differs by one voter,
-so its majorities contain one of the two as well, and a further list needs this one to be committed, with all
-entries before it. A follower that lost its journal does not count, here as little as at the leader.
+**A follower that commits by itself.** An entry is committed as soon as a majority has stored it in the term in
+which it was made, no matter which node learns of that first (Raft dissertation, 3.6.2). With ``stored``, an append
+says that the leader has synced its log up to the last of these entries, and that this entry is of the leader's own
+term. It also says that the leader's list of members is committed, and has at most three voters, the receiver among
+them.
+
+The receiver accepts the append only in that term. So when the receiver has synced the entries, it knows what the
+leader would learn from its answer: both nodes have the entries, and every later leader needs the vote of one of the
+two. This still holds if the leader appends a new list meanwhile. That list differs by one voter, so its majorities
+also contain one of the two. A further list is allowed only after that list is committed, with all entries before
+it. A follower that lost its journal never commits by itself, just as the leader does not count its answers.
 """
 
 from __future__ import annotations
@@ -69,11 +72,11 @@ class Replication(SnapshotTransfer):
 
     @property
     def saves(self) -> bool:
-        """Whether the cluster is in economy, as far as this replica knows. Then nobody waits for our entries."""
+        """Whether the cluster is in economy, as far as we know. Then no other voter waits for our entries."""
         return self._economy.is_on or self._leader_saves
 
     def want_news(self) -> None:
-        """Ends the economy for a while, because somebody here waits for the entries of other nodes.
+        """Ends the economy for a while, because a caller on this node waits for the entries of other nodes.
 
         The host may call this at any time, also in the middle of a step."""
         self._impatient_until = self.clock() + self.timings.impatient_ms / 1000
@@ -260,7 +263,7 @@ class Replication(SnapshotTransfer):
         self._sync_own()
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
-        """Sends only what somebody waits for, unless it is time for a round."""
+        """Sends only what a proposer or a commit waits for, unless it is time for a round."""
         economy, following, told = self._economy, self._SyncObj__raftNextIndex, self._told
         commit, last, now = self.commit_index, self.last_index, self.clock()
         others_needed = (len(self._SyncObj__otherNodes) + 1) // 2
@@ -316,8 +319,8 @@ class Replication(SnapshotTransfer):
             self._send_empty(node, flags.beat)
 
     def _append_from(self, index: int, last: int, flags: Flags) -> AppendEntries:
-        """Returns a message with entries from ``index`` on, up to ``last`` at most. It can be the heartbeat, too:
-        while the cluster is busy, observers get no other.
+        """Returns a message with entries from ``index`` on, up to ``last`` at most. It can serve as the heartbeat,
+        too: while the cluster is busy, observers get no other heartbeat.
 
         A command is never divided, because a frame has room for the largest command and a full batch. PySyncObj
         divides commands above its batch size, and damages them."""

@@ -153,7 +153,7 @@ class SnapshotTransfer(Memberships):
     def _until_stopped(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
         """Yields the pieces, but raises when the replica stops.
 
-        Otherwise the node would have to wait for a gigabyte."""
+        Otherwise a stopping node would have to wait until a gigabyte is written."""
         for piece in pieces:
             if self.stopped:
                 raise InterruptedError("the replica stops")

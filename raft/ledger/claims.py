@@ -290,7 +290,7 @@ def _settle_late(
 
 
 def _repeated(settlement: Settlement, value: TaskValue) -> bool:
-    """Whether the id has its value because of the same settlement, which was sent before under the same fence."""
+    """Whether this settlement is a repeat: the same one, under the same fence, gave the id its present value."""
     if isinstance(value, Dead):
         return settlement.result is Result.DEAD
     if isinstance(value, Waiting):

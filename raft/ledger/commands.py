@@ -62,7 +62,7 @@ class Lost(IntEnum):
     """Why a claim is closed as DOUBT. Version 6."""
 
     STARTED = 0  # the task had started, and nobody knows how it ended
-    SHARED = 1  # it was running in a process that died, and in which other tasks run, too
+    SHARED = 1  # its process died, and that process also ran other tasks
     UNKNOWN = 2  # nobody knows whether it has ever started
 
 
@@ -156,7 +156,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     session: int
     ids: Ids
     attempt: int = 0  # 0: the next attempt, whatever its number
-    scopes: tuple[str, ...] = ()  # whose limits hold for all of these ids (raft/ledger/limits.py)
+    scopes: tuple[str, ...] = ()  # the scopes whose limits apply to these ids (raft/ledger/limits.py)
     revision: int = 0  # the last change of the limits that the node knew. Version 2
     start_within_ms: int = 0  # how long after it proposed this the node may start the tasks. Version 2
     lane: int = 0  # for which of the node's pools of workers (raft/ledger/waiting_line.py). Version 6
@@ -226,7 +226,7 @@ class Extend(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="X"):
     """Cancels tasks that have not started. SETTLED means that the task will never start.
 
-    ``running``: those that have started are answered BUSY, but will not run again, however they end. Version 2.
+    With ``running`` (version 2), started tasks are answered BUSY, but will not run again, however they end.
     """
 
     ids: Ids
@@ -244,8 +244,9 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     """Prevents tasks that have not started from being claimed for ``hold_ms`` of ledger time.
 
-    0 ends that, and the delay of a retry too. SETTLED means that the task had not started. A reschedule needs this:
-    a node may have fetched the task at its old due time, and must not claim it while the due time is changed.
+    ``hold_ms`` 0 ends the hold, and also the delay of a retry. SETTLED means that the task had not started. A
+    reschedule needs this: a node may have fetched the task at its old due time, and must not claim it while the due
+    time is changed.
     """
 
     ids: Ids
@@ -284,7 +285,7 @@ class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
 
 
 class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):
-    """Lets a person or program use the cluster, or changes its role and key. Without a role, takes it away.
+    """Lets a person or program use the cluster, or changes its role and key. An empty role removes the access.
     Version 4."""
 
     name: str
@@ -311,7 +312,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """Creates a schedule, or changes it. Rejected if the schedule has another ``owner``.
 
-    Times up to ``now_ms`` do not fire by a new ``when`` or ``zone``.
+    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``.
     """
 
     name: str

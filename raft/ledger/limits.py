@@ -7,20 +7,20 @@ of the limits that its node knew (``revision``). A claim that was made under old
 whole.
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
-when its session is over, and a node kills its workers before that. So what runs is always counted.
+when its session is over, and a node kills its workers before that. So every running task is counted.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:
 
-- A node may start a task later than it was granted. Its claim says how long after asking it may start the tasks
-  (``start_within_ms``). What has not started by then is given back, and does not count. A node whose claims are
-  answered slowly asks for more time. With a fixed time, a busy cluster would give back all tasks, for ever.
-- Ledger time moves in steps. The first step after a grant may contain time from before the grant. The second one
-  was measured after the first had been applied, so all time after its end is time after the grant. Only that time
-  counts.
+- A node starts a task some time after the grant. So its claim says how long after asking the node may start the
+  tasks (``start_within_ms``). It gives back the tasks that have not started by then, and these do not count. A node
+  that gets slow answers asks for more time: with a fixed time, a busy cluster would give back all tasks for ever.
+- Ledger time moves in steps. The first step after a grant may contain time from before the grant. The leader
+  measured the second step after the first had been applied. So all time after the second step is surely time after
+  the grant, and only that time counts.
 
-So the ledger remembers each grant for W + ``start_within_ms`` from then on. The price is that a queue that always
-has work starts a little fewer tasks than N in a window.
+So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
+always has work starts slightly fewer than N tasks in a window.
 
 **The oldest task is next.** A session that is refused gets a place in a line (raft/ledger/waiting_line.py). Before
 version 6, each scope has a line of its own, in which sessions take turns (``Usage.line``).
@@ -39,7 +39,7 @@ from oncekeeper.raft.ledger.waiting_line import Scopes as Scopes
 
 ONE_LINE_SINCE = 6
 SLICES = 50
-"""Grants that follow each other within this part of a window are remembered as one, as of the last of them."""
+"""A window has this many slices. Grants in the same slice are merged, and get the time of the last one."""
 NO_LIMIT = 1 << 40
 ANY_REVISION = -1
 """The revision of a claim that runs nothing, and so needs no limit."""
@@ -77,7 +77,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True):
     fence: int
     count: int
     at_ms: int = 0
-    steps: int = 0  # of ledger time since then, up to 2
+    steps: int = 0  # how many steps of ledger time have passed since the grant, up to 2
     within_ms: int = 0  # how long after asking the tasks may start
 
     def remembered_ms(self, limit: Limit) -> int:
@@ -90,7 +90,7 @@ class Usage(msgspec.Struct, array_like=True):
     running: int = 0
     grants: list[Grants] = []
     line: dict[int, int] = {}
-    """Before version 6: the refused sessions, the first one first, and until when each keeps its place."""
+    """Before version 6: the refused sessions in order, and until when each keeps its place."""
 
     @property
     def is_empty(self) -> bool:

@@ -62,7 +62,7 @@ class LedgerReads:
 
     _state: LedgerState
     _listing: tuple[int, list[SuspectRun]] = (-1, [])
-    """All suspects, and the version of them (``LedgerState.suspects_version``)."""
+    """A cache of all suspects, with the ``LedgerState.suspects_version`` at which it was made."""
 
     @property
     def applied_index(self) -> int:
@@ -99,7 +99,7 @@ class LedgerReads:
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
 
-        Left out are nodes that take no tasks. After a start of this program, a node counts as one that serves all
+        Nodes that take no tasks are left out. After a start of this program, a node counts as one that serves all
         queues until one of its heartbeats is applied."""
         heard = self._state.heard
         return {

@@ -7,9 +7,9 @@ already. If ledger time ran too fast, a session could lapse before its node has 
 slow, a session only lapses later.
 
 So ledger time ends a session up to two seconds late, and later still if the leader has died. From version 5 on,
-the leader does not wait for that: it knows itself since when a node is silent, and proposes ``Lapse``
+the leader does not wait for that: it measures by itself how long a node has been silent, and proposes ``Lapse``
 (node/leader/silent_nodes.py). The command names the last heartbeat that the leader knows, by the ``expires_ms``
-that this heartbeat has set. Therefore no two heartbeats of a session may set the same ``expires_ms``, also if
+that this heartbeat has set. Therefore no two heartbeats of a session may set the same ``expires_ms``, even if
 ledger time stands still between them.
 """
 
@@ -45,9 +45,9 @@ from oncekeeper.raft.ledger.suspects import suspect_claims
 
 HTTP_BYTES_MAX = 256
 LAPSES_SINCE = 5
-"""The version of the ledger from which on ``Lapse`` exists."""
+"""The first version of the ledger that has ``Lapse``."""
 RETRIES_KEPT_SINCE = 6
-"""The version of the ledger from which on it never forgets a task that waits for another attempt."""
+"""The first version of the ledger that never forgets a task that waits for another attempt."""
 
 
 def join(state: LedgerState, command: Join) -> Joined:
@@ -114,7 +114,7 @@ def heartbeat(state: LedgerState, command: Heartbeat) -> Renewed | Gone:
 
 
 def _unused(state: LedgerState, session: int | None, expires_ms: int) -> int:
-    """Returns ``expires_ms``, or a little more if it does not tell this renewal from the ones before."""
+    """Returns ``expires_ms``, raised if needed so that it differs from that of the session's earlier renewals."""
     if session is None or state.version < LAPSES_SINCE:
         return expires_ms
     return max(expires_ms, state.sessions[session].expires_ms + 1)

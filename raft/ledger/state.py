@@ -39,7 +39,7 @@ from oncekeeper.raft.ledger.tokens import Tokens
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled
 
 STOPPED_SINCE = 2
-"""The version of the ledger that remembers which running tasks were cancelled."""
+"""The first version of the ledger that remembers which running tasks were cancelled."""
 NAME_CHARS_MAX = 256
 TEXT_BYTES_MAX = 4096
 
@@ -53,7 +53,7 @@ class BadInput(Exception):
 
 
 class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
-    """LimitTable and durations. They are part of the state: every replica of a cluster must have the same ones.
+    """Limits and durations. They are part of the state: every replica of a cluster must have the same ones.
 
     The defaults are those of ledger version 1 and never change, because old journals are replayed under them.
     A new value, or a new field (at the end), comes with a new version: see raft/ledger/versions.py.
@@ -208,7 +208,8 @@ class LedgerState:
         self.classes: dict[str, HandlerClass] = {}
         self.limits = LimitTable()
         self.stopped: RunMap[str] = RunMap()
-        """Who has cancelled tasks that run, or are suspects. Whatever would let them run again cancels them."""
+        """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
+        again makes it cancelled instead."""
         self.pasts: RunMap[Past] = RunMap()
         self.access: dict[str, Access] = {}
         self.schedules: dict[str, Schedule] = {}
@@ -378,7 +379,7 @@ class LedgerState:
         """Yields ``ids`` in parts that have one value each: (ids, count, value).
 
         The caller may change a part before it asks for the next one. So if a command names an id twice, the second
-        one has the value that the first one got."""
+        occurrence sees the change made for the first."""
         if not repeats(ids):
             return cut(ids, self.states.spans(ids))
         return (part for single in single_parts(ids) for part in cut(single, self.states.spans(single)))

@@ -11,7 +11,8 @@ once; a different testimony later is refused. A late settle of the lost session 
 incarnation. Only testimony and rulings free a suspect, so no task runs again merely because of a timeout.
 
 The ledger does not know how many retries a handler allows, and must not call a task dead before its message is
-parked. So a task waits also after its last failure. Its past (dedup/pasts.py) tells the node that claims it next.
+parked. So a task becomes waiting even after its last allowed failure. The node that claims it next learns of the
+failures from the task's *past* (dedup/pasts.py).
 """
 
 from __future__ import annotations

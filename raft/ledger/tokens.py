@@ -3,8 +3,8 @@
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
 take effect twice. The memory is limited: it holds the last sequences of each proposer, a number of proposers, and a
 total size. A sequence that is older than the remembered ones is refused, because it may have been applied before.
-So a proposer must keep all sequences that are on their way among the last ones (node/effects/proposer.py), and it
-takes a new random number at each start.
+So all unanswered sequences of a proposer must be among its remembered last ones (node/effects/proposer.py), and it
+takes a new random id at each start.
 
 A proposer that was idle for an hour of ledger time is forgotten, and so is the least recently used one if there are
 too many. The ledger would take its next proposal for that of a new proposer, and apply it. So nobody may repeat a

@@ -38,11 +38,11 @@ from oncekeeper.raft.ledger.state import LedgerState, check_number, reject
 NEWEST: Final = 6
 """The highest version that this program knows.
 
-Version 3 has the same rules as version 2. From it on, the members of the cluster may change: programs that know
-only version 2 would count other majorities (raft/messages.py, MEMBERS). Version 4 knows people and programs with a
-key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
-From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py),
-the ledger remembers how attempts were lost (dedup/pasts.py), and it forgets no task that waits for a retry."""
+Version 3 has the same rules as version 2. From version 3 on, the members of the cluster may change: programs that
+know only version 2 would count other majorities (raft/messages.py, MEMBERS). Version 4 knows people and programs
+with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
+From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
+ledger remembers how attempts were lost (dedup/pasts.py), and it forgets no task that waits for a retry."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

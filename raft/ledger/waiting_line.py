@@ -7,7 +7,7 @@ for each other for ever.
 
 A place counts only while all of its scopes have something free. So tasks that wait a day for their handler's rate
 take nothing from the other handlers of their queue. The first place that counts may take all that is free. So
-whenever a waiting task could start, some session may start one.
+whenever the limits allow a waiting task to start, at least one session is allowed to start a task.
 
 A session further back gets the same share as those in front of it, if enough is free. A strict order would need a
 Raft entry for each task.

@@ -1,7 +1,8 @@
-"""Copies the store of a replica that runs.
+"""Copies the store of a running replica.
 
-Most changes meanwhile leave a sound copy, as after a crash: segments grow at their end, and a new snapshot replaces
-the old one as a whole. Only if segments are deleted meanwhile, entries may be missing. Then the copy is made again.
+Most changes during the copying leave a valid copy, like a store after a crash: segments grow only at their end, and
+a new snapshot replaces the old one as a whole. Entries can be missing only if the replica deletes segments
+meanwhile. Then the copy is made again.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def _copy(source: Path, target: Path) -> None:
     except FileNotFoundError:
         snapshot = None
     try:
-        # The mark says how much of the segments is synced, so they must be at least as new.
+        # Copy the mark first. It says how much of the segments is synced, so they must be at least as new as it.
         shutil.copyfile(source / "journal" / MARK_NAME, target / "journal" / MARK_NAME)
         for segment in sorted((source / "journal").glob("*.segment")):
             shutil.copyfile(segment, target / "journal" / segment.name)

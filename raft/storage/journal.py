@@ -330,7 +330,7 @@ class RaftJournal:
         self._rejoining = False
 
     def onOneSecondTimer(self) -> None:
-        """Makes the mark durable. So damage in the last batch is not taken for a torn tail after a power loss."""
+        """Syncs the mark, so that after a power loss damage in the last batch is not taken for a torn tail."""
         self.sync()
         try:
             self._segments.sync_mark()

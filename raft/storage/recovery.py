@@ -11,8 +11,8 @@ The bytes look the same in both cases. It is damage if something proves that the
 
 - a later batch in the same file, because it was written only after the sync of the earlier one had returned;
 - a later segment, because it was made only after the earlier one was closed; it also contains that one's length;
-- the *mark*, a file that records after each sync how far the journal is synced. It survives a crash of the process
-  at once, and a power loss after one second (``Journal.onOneSecondTimer``).
+- the *mark*, a file that records after each sync how far the journal is synced. It survives any crash of the
+  process, and also a power loss once it is a second old (``RaftJournal.onOneSecondTimer``).
 
 One case remains: if a bit of the very last batch is damaged, and the power fails within that second, we take the
 damage for a torn tail.
@@ -276,8 +276,8 @@ def _replay(chain: list[_Segment]) -> Contents:
 def quarantine(directory: str | os.PathLike[str], files: Files = OS_FILES) -> str:
     """Moves the files of a damaged store into a new folder below ``directory``, and returns that folder's path.
 
-    ``Journal.open`` will then find an empty store and a marker, and set ``rejoining``: the node has forgotten its
-    votes, so it must not vote until it has caught up. The marker is durable before the first file is moved.
+    ``RaftJournal.open`` will then find an empty store and a marker, and set ``rejoining``: the node has forgotten
+    its votes, so it must not vote until it has caught up. The marker is durable before the first file is moved.
     Otherwise a crash in between could leave a store that looks like that of a new node, which may vote. After a
     crash, call this again.
     """

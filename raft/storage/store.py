@@ -11,13 +11,13 @@ record whether a replica has ever stored anything:
 
 - ``initialised`` lies beside the store, and exists once the store holds something durable. It is not written before
   that: after a power loss in the first moments of a cluster all stores are empty, and must count as new.
-- ``unborn`` lies outside of the store's directory, because the first file is lost with that directory. It exists as
-  long as the replica has never stored anything, and is removed when the first file is written. If the store is
+- ``unborn`` lies outside of the store's directory, because ``initialised`` is lost with that directory. It exists
+  as long as the replica has never stored anything, and is removed when ``initialised`` is written. If the store is
   empty and ``unborn`` is missing too, the store has lost its content.
 
 The command that creates a cluster makes ``unborn``. If a node finds its whole directory empty, it makes the file
 itself, with the text FOUND_EMPTY: the node is new, or its disk was replaced. Only the other nodes can tell which.
-So such a replica is ``newborn``: it takes part in an election only if all voters are as empty as itself
+So such a replica is ``newborn``: it takes part in an election only if the stores of all voters are empty
 (raft/consensus/election.py).
 """
 

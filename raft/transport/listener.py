@@ -4,10 +4,9 @@ Anybody on the network can connect to a port. So a new connection goes through t
 
   silent   It has sent nothing yet. It costs a file descriptor and no work. If there are too many, the oldest one is
            closed, because our own clients send something at once.
-  waiting  It has sent something, which we have not read yet. The source addresses take turns, and of one address
-  the
-           newest connection is served first. Most strangers connect again only after an answer, so a queue full of
-           their old connections does not delay a new client.
+  waiting  It has sent something, which we have not read yet. The source addresses take turns, and the newest
+           connection of an address is served first. Most strangers connect again only after an answer, so a queue
+           full of their old connections does not delay a new client.
   heard    Its protocol runs: TLS, a handshake, a first request. ``heard_per_s`` connections a second may enter this
            stage, and ``burst`` of them at once. A connection that authenticates gives its place back, so
            authenticated clients never have to wait for each other.
@@ -34,7 +33,7 @@ BACKLOG: Final = 1024
 ACCEPTS_PER_TURN: Final = 32
 LOOK_S: Final = 0.02
 CLOSED_PER_LOOK: Final = 16
-"""Close only so many at once.
+"""The most connections that one check of the deadlines closes in each stage.
 
 Strangers that are closed together connect again together, which would stall the loop."""
 FAILED_PAUSE_S: Final = 0.05
@@ -48,8 +47,8 @@ class StrangerLimits:
     heard_ms: int = 2000
     heard_per_s: float = 200.0
     burst: int = 8
-    """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for this
-    many."""
+    """A TLS handshake blocks the event loop for about a millisecond, so a request may have to wait for this many
+    handshakes."""
 
 
 class Listener:
