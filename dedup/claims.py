@@ -49,7 +49,7 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled before it started."""
+    """The task was cancelled, and may not start."""
 
     fence: int
     by: str
@@ -59,7 +59,8 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 class _Listed(msgspec.Struct, eq=False):
     """The ids under one number of a ``Held``.
 
-    ``count`` ids are there now. ``parts`` lists them, and maybe ids that have left; ``listed`` ids in all."""
+    ``count`` ids are there now. ``parts`` lists them, and maybe ids that have left. ``listed`` is the number of ids
+    in ``parts``."""
 
     count: int = 0
     listed: int = 0
@@ -89,7 +90,7 @@ class Held:
         self.count += count
 
     def drop(self, number: int, count: int) -> int:
-        """Counts that ``count`` ids leave ``number``. They stay listed until ``relist``.
+        """Lowers the count under ``number`` by ``count``. The ids stay listed until ``relist``.
 
         Returns how many ids remain there: a negative number if fewer than ``count`` were there."""
         self.count -= count

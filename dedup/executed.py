@@ -122,9 +122,10 @@ class ExecutedSet:
         return list(compress(keys, found))
 
     def renew(self, keys: Sequence[bytes], now_ms: int) -> None:
-        """Lets the retention of the fading ones of these keys begin again.
+        """Restarts the retention of those keys that ``fading`` returns.
 
-        A generation cannot give a key away. So until its old generation is removed, such a key is counted twice."""
+        A single key cannot be removed from a generation. So a renewed key is counted twice until its old generation
+        is removed."""
         if keys := self.fading(keys, now_ms):
             self._generation_at(now_ms).add(keys, self._hashes(keys), now_ms)
 

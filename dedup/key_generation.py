@@ -163,7 +163,7 @@ class KeyGeneration:
     def free(self, buckets_max: int) -> bool:
         """Frees some buckets of a generation that is not used any more. Returns True if none is left.
 
-        Freeing millions of keys at once would stall the node. While a snapshot reads them, none is freed."""
+        Freeing millions of keys at once would stall the node. Nothing is freed while a snapshot reads them."""
         if not self._views:
             del self._buckets[-buckets_max:]
         return not self._buckets

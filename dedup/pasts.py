@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 PASTS_SINCE: Final = 6
-"""The version of the ledger that remembers pasts."""
+"""The first version of the ledger that remembers pasts."""
 
 
 class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -20,7 +20,8 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     runs_apart: bool = False
     """The task ran in a shared process that died. It may be the cause, so it never shares a process again."""
     failed: int = 0
-    """How often it had failed when a node last did not live to decide whether another attempt may follow."""
+    """How often the task had failed, as of the last failure that its node did not settle. The next node to claim
+    the task then decides whether another attempt may follow."""
     gave_up: bool = False
     """At that failure the handler said that another try would not help."""
     away_fence: int = 0

@@ -126,7 +126,7 @@ class RunMap(Generic[V]):
         # the first and the last one that lie outside of it.
         low = bisect_left(self._ends, start)
         high = bisect_right(self._starts, end)
-        if low >= high:  # it has no neighbour, as most runs of single submits
+        if low >= high:  # no neighbour, which is usual for single submits
             self._starts.insert(low, start)
             self._ends.insert(low, end)
             self._values.insert(low, value)

@@ -1,4 +1,4 @@
-"""Suspects: tasks that may have run, because their claim was lost with its holder; and the evidence about them.
+"""Suspects, and the evidence about them. A suspect is a task that may have run, but whose claim's holder was lost.
 
 A suspect stays until evidence closes it: testimony of the holder's node, the handler's check or policy, or a
 person's decision. The testimony "started" closes nothing, so it is recorded in the suspect. Any other testimony
