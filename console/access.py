@@ -30,8 +30,8 @@ SIGNED_CHARS_MAX = 2000
 class Person(msgspec.Struct, frozen=True):
     name: str
     may_act: bool = True
-    is_admin: bool = True  # may do everything, and let others in; False for those who may only look
-    revision: int = 0  # of the person's own key (keys.py); 0: came without one
+    is_admin: bool = True  # may do everything, including giving access to others
+    revision: int = 0  # of the person's own key (keys.py); 0: signed in without a key
 
 
 class _Pass(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -111,7 +111,7 @@ def _base64(content: bytes) -> bytes:
 
 
 class Door:
-    """Lets each link in once, also if the console starts anew in between."""
+    """Accepts each link only once, even if the console restarts in between."""
 
     def __init__(self, signer: Signer, store: Store, clock_ms: Callable[[], int] = wall_ms) -> None:
         self._signer = signer
@@ -121,7 +121,7 @@ class Door:
 
     def enter(self, link: str) -> Person | None:
         """Returns the person whom the link names, or None if it is not valid any more.
-        Raises NotStored if the disk could not take that the link is used now."""
+        Raises NotStored if the use of the link could not be written to disk."""
         found = self._signer.check(LINK, link)
         if found is None or found.made_ms < self._since_ms:
             return None

@@ -1,7 +1,7 @@
-"""What people have put aside: they know of it, and it needs nobody now.
+"""Lets people put a *need* (a problem that needs a person) aside: they know of it, and will not act on it now.
 
-It comes back if it becomes more, or if it has gone and comes again. So the list of what needs a person can be
-empty, though some tasks that gave up stay as they are.
+The need is shown again if its count grows, or if it disappears and then returns. So the list of needs can be empty
+although some dead tasks remain.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.operations.needs import Need, can_be_gone, name_of
 
 NEVER = ("quorum", "partition", "suspects", "stuck")
-"""Kinds that must not be forgotten, because tasks are lost or stand still until a person acts."""
+"""Kinds of needs that cannot be put aside, because tasks are lost or stand still until a person acts."""
 
 
 class PutAside(msgspec.Struct, forbid_unknown_fields=True):
@@ -33,7 +33,7 @@ class Aside:
         self._counts = store.aside()
         self._needs: dict[str, Need] = {}
         self._growing: set[str] = set()
-        """Lines that were put aside and have grown. They are shown again if that still holds at the next look."""
+        """Needs that were put aside and have grown. They are shown again if that still holds at the next look."""
 
     def part(
         self, needs: Iterable[Need], is_fresh: bool, do_all_answer: bool = True
@@ -46,7 +46,8 @@ class Aside:
             need = self._needs.get(name)
             if need is not None and need.count > count:
                 if need.kind == "dead" and name not in self._growing:
-                    # A task that has just given up counts as one without a cause, until its node has recorded it.
+                    # Wait for one more look: a task that has just died is counted without a cause until its node
+                    # has recorded the failure.
                     self._growing.add(name)
                 else:
                     self._put(name, None)

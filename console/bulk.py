@@ -1,9 +1,9 @@
-"""Acts on all tasks that a search finds: first looks which they are, then acts on them piece by piece.
+"""Retries or cancels all tasks that a search finds. A *job* first collects their ids, then sends them in pieces.
 
 The node carries out a piece with one ledger command, and repeating it is safe. So a job that was interrupted,
-because no node answered or because the console was started anew, goes on with the piece that it was at. If only
-the answer was lost, the tasks of this piece are refused the second time, because they run again already. The job
-says so.
+because no node answered or because the console restarted, continues with the same piece. If only
+the answer was lost, the tasks of this piece are refused the second time, because the first request has already
+changed them. The job reports that.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class BulkJobs:
         self._store = store
         self._jobs = {job.id: job for job in store.jobs()}
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._interrupted: set[int] = set()  # their last piece may have been carried out, and nobody noted it
+        self._interrupted: set[int] = set()  # jobs whose last piece may be done but not recorded
 
     def resume(self) -> None:
         """Goes on with what was running when the console ended."""
@@ -105,7 +105,7 @@ class BulkJobs:
         self._begin(job, self._look)
 
     def start(self, job: BulkJob, by: str, rate: int) -> bool:
-        """Returns False if the job cannot start now, or again. ``by``: who starts it, and so acts."""
+        """Starts a job that is ready or stopped; otherwise returns False. ``by``: the person who starts it."""
         if job.state not in ("ready", "stopped"):
             return False
         job.by, job.rate, job.state = by, rate, "running"
@@ -116,7 +116,7 @@ class BulkJobs:
         return True
 
     def stop(self, job: BulkJob) -> bool:
-        """Stops it after the present piece. ``start`` goes on."""
+        """Stops a job after its present piece. ``start`` continues it."""
         if job.state not in ("looking", "running"):
             return False
         if job.state == "looking":
@@ -128,7 +128,7 @@ class BulkJobs:
         return True
 
     async def states(self, job: BulkJob) -> dict[str, int]:
-        """Returns in which states the tasks are now that the job has asked for, or the first of them."""
+        """Counts the present states of the tasks that the job has handled, up to FOLLOWED_MAX of them."""
         ids = self._store.ids(job.id)[: min(job.handled, FOLLOWED_MAX)]
         counts: Counter[str] = Counter()
         for at in range(0, len(ids), PIECE):
@@ -145,7 +145,7 @@ class BulkJobs:
 
         async def run() -> None:
             if before is not None:
-                await asyncio.wait([before])  # a job that was stopped first finishes its piece
+                await asyncio.wait([before])  # a stopped run of this job must finish its piece first
             try:
                 await work(job)
             except Stopped:
@@ -208,7 +208,7 @@ class BulkJobs:
         self._store.put_job(job)
 
     async def _patiently(self, job: BulkJob, method: str, path: str, body: bytes | None = None) -> Answer:
-        """Asks again until a node answers, or the job is stopped. Meanwhile the job says what is wrong."""
+        """Asks again until a node answers, or the job is stopped. Meanwhile ``job.trouble`` says what is wrong."""
         is_unknown = False
         while True:
             answer = await self._nodes.ask(method, path, body)

@@ -21,9 +21,10 @@ ACTS_SHOWN = 200
 SIGN_INS_SHOWN = 20  # and as many that were refused
 VIEWS_MAX = 100
 FIND = frozenset({"state", "handler", "queue", "error", "cause", "since", "until"})
-"""What a search for a job may say: the parameters of GET /v1/tasks but for those that make pages."""
+"""The parameters that a job's search may have: those of GET /v1/tasks, except the ones for paging."""
 STATES = {"retry": ("dead",), "cancel": ("waiting", "delayed")}
-"""An act would be refused for tasks in any other state. Of cancelled tasks, the nodes find only the newest."""
+"""The states that a job may search for. The nodes would refuse the act for tasks in other states. Cancelled tasks
+could be retried, but a search finds only the newest of them."""
 
 Line = Annotated[str, Meta(max_length=1000)]
 
@@ -84,7 +85,7 @@ class KeptRoutes:
         return reply(JobAnswer(job, {}))
 
     async def _get_job(self, request: web.Request) -> web.Response:
-        job = msgspec.structs.replace(self._job(request))  # it goes on while the nodes are asked
+        job = msgspec.structs.replace(self._job(request))  # a copy: the job changes while we ask the nodes
         return reply(JobAnswer(job, await self.jobs.states(job)))
 
     async def _start(self, request: web.Request) -> web.Response:

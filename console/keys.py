@@ -1,7 +1,7 @@
 """People who sign in with a key of their own (``oncekeeper access add``).
 
-The nodes know the keys. The console asks them who has one, and later again and again whether the person still has
-it. So a session ends soon after access was taken away.
+The nodes know the keys. At sign-in the console asks them whose key it is. Later it asks regularly whether the
+person still has that key. So a session ends soon after access was taken away.
 """
 
 from __future__ import annotations
@@ -60,12 +60,13 @@ class KeyHolders:
         may know nobody yet."""
         self._looked_s = 0.0
         self._lock = asyncio.Lock()
-        # A node's loop needs milliseconds for each stranger. So nobody can keep it busy by guessing here.
+        # Each wrong key costs a node's event loop milliseconds. So limit the sign-ins at a time: otherwise somebody
+        # could keep a node busy by guessing keys.
         self._door = asyncio.Semaphore(AT_ONCE)
 
     async def holder(self, key: str) -> Person:
         """Returns the person who has this key. Raises RequestRefused."""
-        if not key.isascii() or not key.isprintable():  # else it fits no header
+        if not key.isascii() or not key.isprintable():  # it could not be sent in an HTTP header
             raise RequestRefused(401, "Nobody has this key.", "key")
         async with self._door:
             answer = await self._nodes.ask("GET", "/v1/me", token=key)
@@ -82,7 +83,7 @@ class KeyHolders:
             )
         if found.role not in MAY_COME_IN:
             raise RequestRefused(403, f"{found.name} may {found.role}, and not look here.", "key")
-        self._looked_s, self._knows_all = 0.0, False  # this key may be newer than what is known
+        self._looked_s, self._knows_all = 0.0, False  # this key may be newer than our list of keys
         return Person(
             found.name, found.role != "view", is_admin=found.role == "admin", revision=found.revision
         )

@@ -11,7 +11,7 @@ from aiohttp import web
 from oncekeeper.console.server import ConsoleServer
 
 PORTS = range(8300, 8310)
-STOP_S = 1.0  # open streams have no end of their own
+STOP_S = 1.0  # how long a shutdown waits; open streams never end by themselves
 
 
 async def serve(

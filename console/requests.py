@@ -36,5 +36,5 @@ def reply(content: Any, status: int = 200) -> web.Response:
 
 
 def pass_on(answer: Answer) -> web.Response:
-    """The answer of a node becomes that of the console."""
+    """Returns a node's answer unchanged as the console's response."""
     return web.Response(body=answer.body, status=answer.status, content_type="application/json")

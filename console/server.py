@@ -44,14 +44,14 @@ POLICY = (
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'"
 )
-FIRST = b"{}"  # in the page: a place for the first answer
+FIRST = b"{}"  # the placeholder in index.html for the answer of /v1/me
 BODY_BYTES_MAX = 1024 * 1024
 SUBMIT_BYTES_MAX = envelope.BODY_BYTES_MAX + envelope.OPTIONS_BYTES_MAX  # people may submit any task again
 ALIVE_S = 15.0  # a silent stream gets a comment at this interval, so that no proxy closes it
 RETRY_MS = 2000
 
-BEGIN, FINISH = "/sign-in", "/signed-in"  # the provider must know the second one
-BEGUN = "-begun-"  # in the name of the cookie in between
+BEGIN, FINISH = "/sign-in", "/signed-in"  # FINISH must be registered at the provider
+BEGUN = "-begun-"  # part of the name of the cookie that lasts from BEGIN to FINISH
 SUBMIT = "/v1/tasks"
 ACCESS = "/v1/access"
 READS = (
@@ -81,12 +81,12 @@ ACTS = (
     "/v1/tasks/{id}/reschedule",
     "/v1/tasks/{id}/retry",
 )
-"""Requests that go on to a node. All others of the nodes' API are not for browsers."""
+"""The console passes READS and ACTS on to a node. Browsers cannot reach the rest of the nodes' API."""
 FOR_ADMINS = ("/v1/partitions/", ACCESS)
 
 
 class Login(msgspec.Struct, forbid_unknown_fields=True):
-    """One of the two."""
+    """A request to sign in, with either a link or a key."""
 
     link: str = ""
     key: str = ""
@@ -121,9 +121,9 @@ class ConsoleServer:
         webhook: str = "",
         ring: KeyRing = NO_KEYS,
     ) -> None:
-        """``url``: under which address browsers reach it, behind a proxy. ``file``: what it must remember; None:
-        it remembers until it ends. ``provider``: where people may sign in; None: only by links.
-        ``webhook``: who is told what needs a person; empty: nobody. ``ring`` encrypts the file."""
+        """``url``: the address at which browsers reach the console behind a proxy. ``file``: where it keeps its
+        data; None: only in memory. ``provider``: where people may sign in; None: only by links and keys.
+        ``webhook``: the URL that is told when something needs a person; empty: none. ``ring`` encrypts the file."""
         self._provider = provider
         self._provider_name = provider.name if provider is not None else ""
         self._nodes = nodes
@@ -314,14 +314,14 @@ class ConsoleServer:
         )
 
     async def _page(self, request: web.Request) -> web.Response:
-        """The page. For a person who is signed in, it has the answer of /v1/me. So it shows its numbers without
-        another request."""
+        """Serves the page. For a person who is signed in, the page contains the answer of /v1/me, so it can show
+        its numbers without another request."""
         try:
             person = await self._signed_in(request)
         except RequestRefused:  # the page asks again, and says why
             person = None
         known = self._me_of(person) if person else NotSignedIn(self._provider_name)
-        # No text of a task can end the element, because there is no "<" in the answer.
+        # Escape "<", so that no text of a task can close the element that holds the answer.
         first = msgspec.json.encode(known).replace(b"<", b"\\u003c")
         response = web.Response(
             body=self._html.replace(FIRST, first, 1), content_type="text/html", charset="utf-8"
@@ -344,7 +344,7 @@ class ConsoleServer:
         else:
             body["by"] = _raw(name)
         if request.path == SUBMIT or request.path.endswith("/fire"):
-            # With an id of ours, a second request to another node submits nothing more.
+            # Get the id first, so that repeating the request at another node cannot submit a second task.
             ids = await self._nodes.ask("POST", "/v1/ids", b'{"count": 1}')
             if ids.status != 200:
                 return pass_on(ids)
@@ -366,7 +366,8 @@ class ConsoleServer:
         _protect(response)
         await response.prepare(request)
         seen = None
-        # Until the page is closed, or it is not known whether the person may stay. Then the browser asks again.
+        # The stream also ends if the page is closed, or if the nodes cannot tell whether the person still has
+        # access. In the second case the browser connects again.
         with suppress(ConnectionError, RequestRefused), self._watcher.watched():
             points = _event("points", list(self._watcher.points))
             await response.write(f"retry: {RETRY_MS}\n".encode() + points)
@@ -405,7 +406,8 @@ def _told(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) ->
 
 
 def _refusal(error: SignInFailed) -> web.Response:
-    """A page of its own, because the browser comes from elsewhere, and no script has sent the request."""
+    """Returns the error as a whole HTML page, because the browser has navigated here, and no script of ours could
+    show it."""
     text = (
         '<!doctype html><html lang="en"><meta charset="utf-8"><title>Oncekeeper</title>'
         '<meta name="viewport" content="width=device-width"><link rel="stylesheet" href="console.css">'

@@ -20,11 +20,11 @@ Word = Annotated[str, Meta(min_length=1)]
 
 
 class BadSettings(Exception):
-    """Says which field of which file breaks which rule, and never has a secret."""
+    """The message says which field of which file breaks which rule. It never contains a secret."""
 
 
 class SignIn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """People sign in at this OpenID Connect provider. Whoever is in none of the groups may not come in."""
+    """People sign in at this OpenID Connect provider. A person who is in none of the groups is refused."""
 
     issuer: Word
     client_id: Word
@@ -44,7 +44,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def read_settings(path: Path) -> Settings:
-    """Raises BadSettings, also if others may read the file, because it can have secrets."""
+    """Raises BadSettings, also if others may read the file, because it can contain secrets."""
     try:
         exposed = exposure(path.stat())
         content = path.read_bytes()

@@ -67,7 +67,8 @@ T = TypeVar("T")
 
 
 class SignInFailed(Exception):
-    """The text is for the person who tried. It has no secret, and the name only if the provider has proved it."""
+    """The message is shown to the person who tried to sign in. It contains no secret, and names the person only if
+    the provider has confirmed the name."""
 
     def __init__(self, message: str, name: str = "") -> None:
         super().__init__(message)
@@ -85,7 +86,7 @@ class Begun(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """What is read of the provider's description of itself."""
+    """The fields that we use of the provider's discovery document."""
 
     issuer: str
     authorization_endpoint: str
@@ -99,7 +100,7 @@ class Keys(msgspec.Struct, frozen=True):
     keys: tuple[dict[str, Any], ...]
 
     def usable(self) -> KeySet:
-        """Leaves out the keys that we cannot read. A provider may also have keys of other kinds, for others."""
+        """Leaves out the keys that we cannot read. A provider may publish keys of other kinds for other clients."""
         found = []
         for each in self.keys:
             with suppress(JoseError, ValueError, KeyError, TypeError):
@@ -227,7 +228,7 @@ class SignInProvider:
     async def _claims(
         self, session: aiohttp.ClientSession, metadata: Metadata, id_token: str, nonce: str
     ) -> dict[str, Any]:
-        """Returns what the ID token says, if all of it is as it must be."""
+        """Validates the ID token, and returns its claims. Raises SignInFailed."""
         asked = self._settings
         keys = await self._ask(session, "GET", metadata.jwks_uri, Keys)
         must = jwt.JWTClaimsRegistry(
@@ -254,19 +255,19 @@ class SignInProvider:
     async def _more(
         self, session: aiohttp.ClientSession, metadata: Metadata, access_token: str, claims: dict[str, Any]
     ) -> dict[str, Any]:
-        """Some providers tell names or groups only here."""
+        """Adds the claims from the userinfo endpoint. Some providers give names or groups only there."""
         headers = {"Authorization": f"Bearer {access_token}"}
         found = await self._ask(session, "GET", metadata.userinfo_endpoint, dict[str, Any], headers=headers)
         if found.get("sub") != claims["sub"]:
             raise self._trouble("it told about another person than the one who signed in")
-        if "email_verified" not in claims:  # what is verified is the address that stands beside it
+        if "email_verified" not in claims:  # take the address and its flag from the same source
             claims = {name: value for name, value in claims.items() if name != "email"}
         return found | claims
 
     async def _ask(
         self, session: aiohttp.ClientSession, method: str, url: str, kind: type[T], **options: Any
     ) -> T:
-        """Returns the decoded answer. No error has the request, because it may have a secret."""
+        """Returns the decoded answer. Errors never quote the request, because it may contain a secret."""
         if not is_private_way(url):
             raise self._trouble(f"{quoted(url, 200)} is not https")
         try:
@@ -296,7 +297,7 @@ class SignInProvider:
         return " ".join(filter(None, (said and quoted(said, REASON_CHARS_MAX), _ADVICE.get(code))))
 
     def _trouble(self, what: str) -> SignInFailed:
-        """What went wrong is for the console's log. A stranger is only told that it did."""
+        """Logs what went wrong. Returns an error without the details, because a stranger may see it."""
         _log.warning("the sign-in at %s failed: %s", self.name, what)
         return SignInFailed(f"The sign-in at {self.name} failed. The console's log says why.")
 
@@ -334,7 +335,7 @@ def _some(words: Collection[str]) -> str:
 
 
 def _words(claims: Mapping[str, Any], name: str) -> set[str]:
-    """Returns the texts of a claim. An address of mail counts only if the provider has verified it."""
+    """Returns the texts of a claim. An email address counts only if the provider has verified it."""
     value = claims.get(name)
     if name == "email" and claims.get("email_verified") is not True:
         return set()

@@ -4,7 +4,8 @@ did what, what the webhook was told, what was put aside, and which links were us
 It is an SQLite file in the cluster's data directory. A console that runs elsewhere has no such directory: then all
 this is in memory, and ends with the process.
 
-If the cluster encrypts, so does this file: errors of tasks stand in what people search for and act on.
+If the cluster encrypts, the texts in this file are encrypted too, because searches and acts may quote the errors of
+tasks.
 """
 
 from __future__ import annotations
@@ -67,17 +68,17 @@ class BulkJob(msgspec.Struct, kw_only=True):
     act: Literal["retry", "cancel"]
     title: str = ""  # what the tasks have in common, for people
     line: str  # the search as a person writes it
-    find: dict[str, str]  # the same as parameters of GET /v1/tasks
+    find: dict[str, str]  # the same search, as parameters of GET /v1/tasks
     by: str  # who made it, and then who started it
     made_ms: int
     rate: int = 0  # tasks a second; 0: as fast as the cluster takes them
     state: Literal["looking", "ready", "running", "stopped", "done", "failed"] = "looking"
     matches: int = 0
-    more: bool = False  # there are more than a job takes
+    more: bool = False  # the search finds more tasks than a job may have
     handlers: dict[str, int] = {}
     first: list[FoundTask] = []  # some of the tasks, for people
     missing: list[str] = []  # nodes that did not answer, and may know more tasks
-    handled: int = 0  # tasks of the list that were asked for
+    handled: int = 0  # how many of its tasks were sent to the nodes so far
     done: int = 0
     refused: dict[str, int] = {}  # by reason
     examples: dict[str, str] = {}  # one refused task for each reason
@@ -191,7 +192,7 @@ class Store:
         return [View(name, self._texts.show(line), by) for name, line, by in rows]
 
     def put_view(self, view: View) -> None:
-        """Saves a search under a new name. One without a line is deleted."""
+        """Saves a search under a new name. An empty ``line`` deletes the search of that name."""
         if view.line:
             self._db.execute(
                 "INSERT INTO views VALUES (?, ?, ?)", (view.name, self._texts.seal(view.line), view.by)
@@ -206,7 +207,7 @@ class Store:
         return {cause: Note(self._texts.show(text), *rest) for cause, text, *rest in rows}
 
     def put_note(self, cause: str, note: Note) -> None:
-        """Replaces the note on a cause. One without text is deleted. Of very many, the oldest are forgotten."""
+        """Replaces the note on a cause. An empty text deletes it. Only the newest NOTES_MAX notes are kept."""
         self._db.execute("DELETE FROM notes WHERE cause = ?", (cause,))
         if note.text:
             row = cause, self._texts.seal(note.text), note.by, note.at_ms
@@ -223,7 +224,7 @@ class Store:
         }
 
     def put_told(self, key: str, title: str) -> None:
-        """An empty title takes it back."""
+        """Records that the webhook was told of a need. An empty title deletes the record."""
         self._put("told", "key", key, self._texts.seal(title) or None)
 
     def _put(self, table: str, column: str, key: str, value: object) -> None:
@@ -240,11 +241,11 @@ class Store:
     # --- what was put aside -------------------------------------------------------------------------------------
 
     def aside(self) -> dict[str, int]:
-        """Returns how much it was, by name."""
+        """Returns the count of each need that is put aside, by its name."""
         return dict(self._db.execute("SELECT need, count FROM aside"))
 
     def put_aside(self, need: str, count: int | None) -> None:
-        """None takes it back."""
+        """Records that a need with this count is put aside. None deletes the record."""
         self._put("aside", "need", need, count)
 
     # --- which links were used ----------------------------------------------------------------------------------
@@ -258,11 +259,12 @@ class Store:
         return min(int(row[0]), now_ms)  # if the clock was ahead then, new links must still be valid
 
     def use_link(self, nonce: str, made_ms: int, oldest_ms: int) -> bool:
-        """Returns whether the link was unused. When this returns, the disk has it as used, so that it opens nothing
-        after a crash either. Forgets links that were made before ``oldest_ms``. Raises NotStored."""
+        """Returns whether the link was unused. When this returns, the use is on disk, so the link cannot be used
+        again after a crash. Forgets links that were made before ``oldest_ms``. Raises NotStored."""
         try:
             added = self._db.execute("INSERT OR IGNORE INTO used_links VALUES (?, ?)", (nonce, made_ms))
-            # Only now: this link may have become too old since it was checked.
+            # Delete only after the insert. This link may have expired since it was checked, and deleting its row
+            # first would make it look unused.
             self._db.execute("DELETE FROM used_links WHERE nonce <> '' AND made_ms < ?", (oldest_ms,))
         except sqlite3.OperationalError as error:
             raise NotStored(str(error)) from error
@@ -289,7 +291,7 @@ class Store:
 
     def acts(self, limit: int, sign_ins: int) -> list[Deed]:
         """Returns the newest acts, the newest first: up to ``limit`` of what people did, and up to ``sign_ins``
-        each of those who signed in and of those who were refused."""
+        successful sign-ins, and as many refused ones."""
         newest = " UNION ALL ".join(
             f"SELECT * FROM (SELECT * FROM acts WHERE {group} ORDER BY row DESC LIMIT ?)" for group in GROUPS
         )

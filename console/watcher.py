@@ -52,7 +52,7 @@ class Point(msgspec.Struct, frozen=True, array_like=True):
 
 class Picture(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
-    error: str = ""  # why there is nothing new; then the rest is from before
+    error: str = ""  # why the last look failed; the other fields are then from an earlier look
     tasks: dict[str, int] = {}
     held: int = 0
     fresh: bool = True
@@ -80,7 +80,7 @@ class Watcher:
         self._looking = 0
         self._asked = asyncio.Event()  # somebody began to look
         self._executed: tuple[float, int] | None = None
-        self._dead_seen = 0, 2  # how many, and how often the causes were read since
+        self._dead_seen = 0, 2  # dead letters, and how often we have looked since their number changed
         self._caused: tuple[KnownCause, ...] = ()
         self._uncaused = ""  # why the causes could not be read
 
@@ -95,7 +95,7 @@ class Watcher:
             self._looking -= 1
 
     async def newer(self, seen: Picture | None) -> Picture:
-        """Waits for another picture than ``seen``."""
+        """Waits for a picture that is newer than ``seen``, and returns it."""
         async with self._changed:
             while self.picture is None or self.picture is seen:
                 await self._changed.wait()
@@ -165,7 +165,7 @@ class Watcher:
                 found = _convert(await self._ask(f"/v1/errors?hours={CAUSE_HOURS}"), Causes)
                 if found.unreachable:
                     looks = 0  # ask again at the next look
-                # What is known from before is better than an answer without some nodes, unless tasks were retried.
+                # If some nodes did not answer, keep the earlier causes, unless tasks were retried since.
                 if not found.unreachable or not 0 < sum(one.dead for one in self._caused) <= dead:
                     self._caused = found.errors
                 self._uncaused = ""

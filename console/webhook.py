@@ -1,7 +1,7 @@
 """Tells another program when something needs a person, and when it does not any more.
 
-There is no list of messages to send. The console remembers what it has told, and compares this with how things are.
-So after an outage of the other program, or of the console, it sends what is still worth telling.
+There is no list of messages to send. The console remembers what it has told, and compares this with the present
+needs. So after an outage of the other program, or of the console, it sends what is still worth telling.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ class Notices:
     ) -> list[tuple[str, Notice]]:
         """Returns what to tell now, by key. It stays due until ``sent`` is called.
 
-        ``is_fresh``: whether the nodes have a majority. ``do_all_answer``: whether none of them is away. Otherwise
-        not everything can be taken back."""
+        ``is_fresh``: whether the nodes have a majority. ``do_all_answer``: whether none of them is away. If either
+        is False, some needs cannot be reported as gone."""
         found = {name_of(need): need for need in needs}
         gone = {key for key in self._told if key not in found and can_be_gone(key, is_fresh, do_all_answer)}
         differ = found.keys() - self._told.keys() | gone
         since = {key: at for key, at in self._differs_since.items() if key in differ}
-        # New ones come before those that the receiver has refused.
+        # New notices come before those that the receiver has refused.
         self._differs_since = dict.fromkeys(sorted(differ - since.keys()), now_ms) | since
         return [
             (key, self._notice(key, found.get(key)))
@@ -71,7 +71,7 @@ class Notices:
         ]
 
     def sent(self, key: str, notice: Notice) -> None:
-        del self._differs_since[key]  # if it changes again, that must last, too
+        del self._differs_since[key]  # the next change must last for HOLD_MS again
         if notice.state == "new":
             self._told[key] = notice.title
         else:
@@ -93,7 +93,7 @@ class Notices:
 
 class Webhook:
     def __init__(self, address: str, watcher: Watcher, store: Store, url: str) -> None:
-        """``address``: where the notices go. It may be a secret, so that it stands in no log."""
+        """``address``: where the notices go. It may contain a secret, so only its host is logged."""
         self._address = address
         self._watcher = watcher
         self._store = store
@@ -139,8 +139,8 @@ class Webhook:
 
 
 def needs_of(picture: Picture) -> tuple[Need, ...]:
-    """While no node answers, the rest of the picture is from before, and stays as it was told. What somebody has
-    put aside stays, too: it has not gone."""
+    """Returns the needs that the webhook should know of. While no node answers, the needs from the last good look
+    stay. Needs that were put aside stay, too, because they have not gone."""
     needs = (*picture.needs, *picture.aside)
     if not picture.error:
         return needs
