@@ -117,7 +117,7 @@ _MODULES = (
     "java",
 )
 
-if not TYPE_CHECKING:  # with it, type checkers would accept any name
+if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
 
     def __getattr__(name: str) -> object:
         if name in _MODULES:  # so that oncekeeper.errors works without an import of its own

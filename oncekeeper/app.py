@@ -1,4 +1,4 @@
-"""``App`` and its decorator ``task``, which make handlers of a user's functions and submit tasks for them.
+"""``App`` and its decorator ``task``, which turn a user's functions into handlers and submit tasks for them.
 
 A decorated function can still be called directly. It also has ``submit``, which takes the same arguments. Options
 are passed to ``options(...)``, so that their names cannot collide with the function's own arguments.
@@ -52,7 +52,7 @@ H = TypeVar("H", bound=Hook)
 C = TypeVar("C", bound=Answer)
 
 SUBMIT_TASKS_MAX = 65_536
-"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it is over."""
+"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
 _ENCODE_TASKS = 4096
 
 
@@ -106,7 +106,7 @@ class Submitter(Generic[P, R]):
         body = signature.encode(signature.bind(args, kwargs))
         from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
 
-        # The program may have no access to the cluster, so ask the client only for what needs it.
+        # The program may have no access to the cluster, so make the client only when it is needed.
         key = options.key or uuid.uuid4().hex
         own_row = partial(outbox.refusal, self.handler.name, self._queue, key, body.decode())
         client = LateClient(lambda: self._app.client, own_row, has_key=bool(options.key))
@@ -121,10 +121,10 @@ class Submitter(Generic[P, R]):
         """Like ``submit``, but does not block the event loop while the disk writes."""
         import asyncio  # not at the top: programs without an event loop would wait for its import
 
-        client = self._app._clients.get("")  # making it would read files
+        client = self._app._clients.get("")  # making a client here would read files, and block the loop
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
         if client is not None and not is_mocked and client._never_waits(self._options):
-            # The loop does all but the storing. A thread for each call would cost more than that.
+            # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
             if (task := client._single(self.handler.name, self._queue, body, self._options)) is not None:
                 try:
@@ -239,7 +239,8 @@ class Task(Submitter[P, R]):
     """A decorated function."""
 
     def __init__(self, app: App, handler: Handler) -> None:
-        # First, because it copies attributes: a decorator around another task has that task's handler among them.
+        # Call this first, because it copies the function's attributes. If the function wraps another task, these
+        # include that task's ``handler``, which must not replace ours.
         functools.update_wrapper(cast("Callable[..., Any]", self), handler.function)
         super().__init__(app, handler, Options())
 
@@ -262,8 +263,8 @@ class Task(Submitter[P, R]):
         "enqueue" puts it at the end of its queue. ``after``: the handles of tasks; this one starts when all of them
         are executed. ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
         person retries it, "cancel" this task, too, or "run" it anyway. ``submit_now``: a handler submits the
-        task at once, and not when it has returned. So the task exists also if the handler raises, and another
-        attempt submits another task.
+        task at once, instead of when the handler has returned. So the task exists even if the handler raises, and
+        another attempt submits another task.
         """
         try:
             found = checked(lambda: self._app.client, **options)
@@ -348,7 +349,7 @@ class App:
         **defaults: Unpack[Defaults],
     ) -> None:
         """``outbox``: the database in whose transactions ``submit_in`` submits tasks, as an engine or URL.
-        ``submit_now``: whether all handlers submit their tasks at once, and not when they have returned."""
+        ``submit_now``: whether all handlers submit their tasks at once, instead of when they have returned."""
         try:
             check_options(name, "default", 0, None)
         except InvalidTask as error:
@@ -392,7 +393,8 @@ class App:
 
         ``kind``: "io" (threads, or the event loop for async functions), "cpu" (a process of its own), or "pulled"
         (programs elsewhere fetch the tasks over HTTP, see docs/guides/other-languages.md). With None, tasks run as
-        with "io", but handlers that turn out to compute are kept apart from the others (docs/guides/flow.md).
+        with "io", but handlers that turn out to use much CPU time are kept apart from the others
+        (docs/guides/flow.md).
         ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it. ``ttr``:
         time to run. A task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp, a coroutine is
         cancelled, and a cpu worker is killed. ``retries``: how often a task is tried again after its handler
@@ -408,15 +410,15 @@ class App:
         "all". ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
         of waiting. ``concurrency``: how many tasks of this handler run at the same time, at most, in the whole
         cluster. ``rate``: how many of them start within a time, at most, such as "10/m". See docs/guides/flow.md.
-        ``isolate``: run each task in a process in which no other task runs. ``memory``: how much a task of such a
-        process may allocate, such as "500MB"; beyond that it gets a MemoryError. ``expires``: a task that has not
-        started by then is cancelled. The time counts from the submit, or from when the task was due.
-        ``keep_result``: store the result durably, so that the tasks after this one can read it
+        ``isolate``: run each task in a process in which no other task runs. ``memory``: how much a task may
+        allocate (with ``isolate`` or "cpu"), such as "500MB"; beyond that it gets a MemoryError. ``expires``: a
+        task that has not started by then is cancelled. The time counts from the submit, or from when the task was
+        due. ``keep_result``: store the result durably, so that the tasks after this one can read it
         (``current_task().after.results()``). ``keep_types``: times, decimals, UUIDs, bytes, tuples, sets and keys
         keep their types also where no type hint names them.
 
         A second ``@app.task(name="old")`` above the first gives the function one more name, with options of its
-        own. ``submit`` still uses the first.
+        own. ``submit`` still uses the original name.
         """
         name = options.pop("name", None)
 
@@ -481,7 +483,7 @@ class App:
         strategy: Any = handler.strategy
         if (
             self.outbox is not None and handler.owns_tasks and hasattr(strategy, "put_owned")
-        ):  # that of checks.sql
+        ):  # only the strategy of checks.sql has put_owned
             strategy.put_owned = partial(self.outbox.put_owned, lambda: self.client)
         self.handlers[handler.name] = handler
 
@@ -512,8 +514,8 @@ class App:
         """Decorator: runs ``function`` around each task of this application.
 
         It gets the current task, and must have one ``yield``, at which the task runs. An error before the ``yield``
-        counts as if the handler had raised it, without having run. After the ``yield`` the outcome of the task
-        stands: an error there is only logged. The first middleware that was declared is the outermost.
+        counts as if the handler had raised it, without having run. After the ``yield`` the outcome of the task is
+        final: an error there is only logged. The first middleware that was declared is the outermost.
         """
         check_middleware(function)
         self._middleware.append(function)
@@ -534,7 +536,7 @@ class App:
     def worker_stop(self, function: H) -> H:
         """Decorator: calls ``function`` when a worker process ends, after its last task. It may be async.
 
-        A worker that was killed cannot call it, so nothing that must happen belongs there.
+        A worker that was killed cannot call it, so do not rely on it for essential work.
         """
         self.stop_hooks.append(function)
         return function
@@ -566,7 +568,7 @@ class App:
                 raise
         from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
 
-        # The program has only the database. It can name the task in ``after`` all the same.
+        # The program has only the database. It can still use the handle in ``after``.
         return Handle(
             LateClient(lambda: self.client), parse_id(task_id) if isinstance(task_id, str) else task_id
         )
@@ -577,12 +579,12 @@ class App:
         return wall_ms() if client is None else client.wall_ms()
 
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
-        """Returns a context manager. All tasks that its block submits exist at its end, or none.
+        """Returns a context manager. The tasks that its block submits are stored at the block's end, all or none.
 
         Until then nobody can ask about them. In a handler they belong to the running task, like its other submits,
         and are stored when the handler has returned. With ``submit_now`` they are stored at the end of the block.
-        ``once``: even with ``submit_now`` they run only once, however often the handler is tried. A task that it
-        submits again with the same arguments is the same task.
+        ``once``: even with ``submit_now`` they run only once, however often the handler is tried. A task that the
+        handler submits again with the same arguments is the same task.
 
         Raises InvalidTask on Kafka, which cannot store all or none, unless the tasks belong to a running task.
         Otherwise it raises the same errors as ``submit``.
@@ -624,10 +626,10 @@ def _place(function: Callable[..., Any]) -> str:
     return f"{getattr(function, '__module__', '?')}.{getattr(function, '__qualname__', '?')}{place}"
 
 
-if not TYPE_CHECKING:  # with it, type checkers would accept any name
+if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
 
     def __getattr__(name: str) -> object:
-        if name != "load_app":  # release 107214b7 has it here
+        if name != "load_app":  # programs for release 107214b7 import load_app from this module
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         warnings.warn("oncekeeper.app.load_app is now oncekeeper.load_app", DeprecationWarning, stacklevel=2)
         return sys.modules["oncekeeper"].load_app

@@ -7,7 +7,7 @@ second effect: a transaction of a task that has a mark already cannot commit.
 ``file`` is for handlers whose effect is one file. The handler writes it under another name, and renames it when it
 is complete.
 
-``http`` is for handlers that call another service, which can be asked for what they made there.
+``http`` is for handlers that call another service, if that service can be asked whether the effect exists.
 
 You can write your own strategy: an object with the two methods of ``CheckStrategy``.
 """
@@ -43,7 +43,7 @@ __all__ = ["CheckStrategy", "Found", "file", "http", "sql"]
 
 ANSWER_BYTES_MAX = 1 << 20
 ABSENT_S_MAX = 240
-"""Nodes ask a check for five minutes (the setting ``check_wait_ms``)."""
+"""The limit of ``absent_after``. Nodes stop asking a check after five minutes (the setting ``check_wait_ms``)."""
 TIMEOUT_S_MAX = 60
 CACHE_HEADERS = ("Cache-Status", "X-Cache", "X-Cache-Status", "CF-Cache-Status")
 ABSENT_TASKS_MAX = 131_072  # when a machine dies, all tasks that it had claimed may be in doubt at once
@@ -68,7 +68,7 @@ def sql(
     - Two-phase transactions and isolation_level="AUTOCOMMIT" are not possible.
 
     A handler that returns and wrote nothing on ``engine`` leaves no mark. ``oncekeeper why`` says so for the task,
-    and the log for the first one in each process. Give ``must_mark=True`` if the handler always writes: then such a
+    and each process logs its first such task. Give ``must_mark=True`` if the handler always writes: then such a
     task becomes a dead letter.
 
     ``result``: for a handler with ``keep_result=True``. If a worker dies between the commit and the end of the
@@ -120,10 +120,10 @@ class HttpCheck:
 
     - The status 200 means that the task took effect. Services that answer searches say 200 in any case: then
       ``found`` gets the decoded JSON, and returns whether the effect is in it.
-    - If the effect is absent (404, or ``found`` returned False), nobody can tell at first: a request of the dead
-      process may still be on its way. With ``absent_after="30s"`` the task runs again if the service says the same
-      30 seconds later. Without it, a person decides. An answer from a cache counts for the time when the cache got
-      it (``Age``), and not at all if the cache does not tell that time.
+    - If the effect is absent (404, or ``found`` returned False), the outcome is unknown at first: a request of the
+      dead process may still be on its way. With ``absent_after="30s"`` the task runs again if the service says the
+      same 30 seconds later. Without it, a person decides. An answer from a cache counts for the time when the cache
+      got it (``Age``), and not at all if the cache does not tell that time.
     - After every other answer, also a redirect, the service is asked again.
     """
 
@@ -163,7 +163,7 @@ class HttpCheck:
             return None  # then a person decides
         run, now = (task.id, task.fence), time.monotonic()
         if run not in self._absent_since and len(self._absent_since) >= ABSENT_TASKS_MAX:
-            self._absent_since.clear()  # these tasks only wait longer
+            self._absent_since.clear()  # harmless: the forgotten tasks only wait longer
         return None if asked - age_s - self._absent_since.setdefault(run, now) < self._absent_s else False
 
     def _ask(self, url: str) -> tuple[bool | None, float]:

@@ -1,7 +1,7 @@
 """The client, which submits tasks and asks nodes about them.
 
 A client that knows the cluster's data directory can write to the task log itself, also when all nodes are down. A
-client that has only addresses sends its tasks to a node. oncekeeper/storing/ has these ways.
+client that has only addresses sends its tasks to a node. Both ways are in oncekeeper/storing/.
 
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
 does not know whether an attempt succeeded: the cluster runs each id once.
@@ -145,7 +145,7 @@ class Client(TaskQueries, OwnedWrites):
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
 
     def _present_cluster(self) -> Cluster:
-        """Takes on the nodes in ``cluster.json``, if some were added or removed."""
+        """Returns the cluster, with the present nodes from ``cluster.json`` if some were added or removed."""
         if (found := self._watch.present()) is not self.cluster:
             self.cluster = found
             if self._http is not None:
@@ -168,8 +168,8 @@ class Client(TaskQueries, OwnedWrites):
         # Not after a fork that Python did not notice: the socket's number may mean another file by now.
         if self._is_forking and self._committer is not None:
             self._committer.close_in_child()
-        # Keep references to them. Otherwise Python would close them, and so disturb the parent, which still uses
-        # them.
+        # Keep references to the inherited objects. Otherwise Python would close them, and so disturb the parent,
+        # which still uses them.
         _abandoned.extend((self._log, self._committer, self._http))
         self._start()
         return has_open_file
@@ -295,12 +295,12 @@ class Client(TaskQueries, OwnedWrites):
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
-        In a handler, they are stored when it has returned (oncekeeper/submits/owned.py), unless ``submit_now`` is
-        True.
+        In a handler, the tasks are stored when the handler has returned (oncekeeper/submits/owned.py), unless
+        ``submit_now`` is True.
 
         ``due_ms``: when the tasks are due, in milliseconds of the epoch; 0: at once. ``keys``: an idempotency key
-        for each task. ``ids``: given after UnknownSubmit, to store the same tasks again. ``after``: the tasks
-        before these. ``submitted_ms``: when they were submitted, if they have waited elsewhere since.
+        for each task. ``ids``: given after UnknownSubmit, to store the same tasks again. ``after``: the tasks that
+        these wait for. ``submitted_ms``: when the tasks were submitted, if they have waited elsewhere since.
 
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored. Raises
         UnknownSubmit if the tasks may have been stored: store them again with the error's ``ids``.
@@ -357,7 +357,7 @@ class Client(TaskQueries, OwnedWrites):
             if block is not None and block.add([submit]):
                 known = None
             else:
-                if block is not None:  # it has ended meanwhile
+                if block is not None:  # the block has ended meanwhile
                     route = route_outside(self, submit_now)
                 known = self.put_submits([submit], route, has_keys=has_keys)
         except BaseException:
@@ -369,8 +369,8 @@ class Client(TaskQueries, OwnedWrites):
         return Stored(ids, known)
 
     def _check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """Asks the log now whether it takes such tasks. Those of a handler are stored when it has returned, and
-        then nobody could be told."""
+        """Raises InvalidTask if the tasks are too large for the log. This must be checked now: a handler's tasks
+        are stored after the handler has returned, when it can no longer get an error."""
         if self._log is None or self._log.is_file:
             return
         try:
@@ -415,7 +415,7 @@ class Client(TaskQueries, OwnedWrites):
         return _known(self._committer.store(batches), batches)
 
     def _single(self, handler: str, queue: str, body: bytes, options: Options) -> TaskBatch | None:
-        """Returns the task of a usual ``Task.submit``, for ``_put``. None: it must go through ``store``.
+        """The fast path of ``Task.submit``: returns the task for ``_put``, or None if it must go through ``store``.
 
         ``Task`` has checked the body and the options. Most of a submit's time would go into doing that again, and
         into the rules for handlers and blocks."""
@@ -455,8 +455,8 @@ class Client(TaskQueries, OwnedWrites):
         return _known(await self._committer.store_async(batches), batches)
 
     def together(self, once: bool = False, submit_now: bool = False) -> Together:
-        """Returns a context manager. All tasks that its block submits exist at its end, or none. See
-        ``App.together``."""
+        """Returns a context manager. The tasks that its block submits are stored at the block's end, all or none.
+        See ``App.together``."""
         return Together(self, once, submit_now)
 
     # --- the log and the nodes --------------------------------------------------------------------------------
@@ -467,7 +467,8 @@ class Client(TaskQueries, OwnedWrites):
 
     @property
     def has_marks(self) -> bool:
-        """Whether the log can store tasks together with a mark. Opens the log."""
+        """Whether the log can store tasks together with a mark, which prevents storing them twice. Opens the
+        log."""
         return self._log is not None and self._log.may_open and self.with_log(_takes_marks)
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
@@ -549,7 +550,7 @@ def _takes_marks(log: TaskLog) -> bool:
 
 
 def _known(outcome: Outcome, batches: Sequence[TaskBatch]) -> int | None:
-    """Returns the outcome of a submit that was stored. Raises the error that programs expect for any other."""
+    """Returns the outcome of a submit that was stored. If the submit failed, raises the matching public error."""
     if not isinstance(outcome, Exception):
         return outcome
     if isinstance(outcome, Unsent | KeyMissing):

@@ -1,4 +1,4 @@
-"""``current_task()``, by which a handler learns which task it is running, and what the worker attaches to it."""
+"""``current_task()``, which tells a handler about its task, and the data that the worker attaches to a task."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class Steward(Protocol):
 
 
 class Results(Protocol):
-    """Where a worker keeps what handlers return, and finds what they have submitted (worker/results.py)."""
+    """Where a worker keeps what handlers return, and finds the tasks that they have submitted
+    (worker/results.py)."""
 
     def keep(self, task: CurrentTask, text: bytes) -> str: ...
 
@@ -62,14 +63,15 @@ class Results(Protocol):
 
 
 class TaskHost:
-    """The worker, as its running tasks know it."""
+    """The parts of the worker that its running tasks use."""
 
     def __init__(self, results: Results) -> None:
         self.results = results
         self.steward: Steward | None = None
         """None: extend() and progress() do nothing."""
         self.stoppers: dict[int, Callable[[], None]] = {}
-        """For threads whose task is outside of Python, by their id: what stops the task. Others get a TimeIsUp."""
+        """By thread id: the function that stops a task which runs outside of Python. Other threads get a
+        TimeIsUp."""
 
 
 class Holding(Enum):
@@ -77,7 +79,8 @@ class Holding(Enum):
 
     NONE = 1  # they are stored at once
     HELD = 2
-    NOTED = 3  # they are held and noted, because the task may count as executed without having returned
+    # They are also noted in the log, because the task may count as executed although its handler did not return.
+    NOTED = 3
 
 
 class Phase(Enum):
@@ -90,7 +93,7 @@ class Phase(Enum):
 
 class RunningAttempt(msgspec.Struct, eq=False):
     """All that a worker knows about one run of a handler, or of its check. The worker attaches it to the
-    CurrentTask. Every task pays for making it, so whatever only some tasks need is made at its first use."""
+    CurrentTask. Every task makes one, so parts that only some tasks need are made at their first use."""
 
     host: TaskHost | None = None
     holding: Holding = Holding.NONE
@@ -101,8 +104,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
 
 
 ATTEMPT = "_attempt"
-"""Its name in the ``__dict__`` of a CurrentTask. It is no field, so a task is still plain data that can be
-compared, encoded and pickled."""
+"""The key of the RunningAttempt in the ``__dict__`` of a CurrentTask. It is not a field, so a task is still plain
+data that can be compared, encoded and pickled."""
 
 
 class TasksBefore(msgspec.Struct, frozen=True):
@@ -110,7 +113,7 @@ class TasksBefore(msgspec.Struct, frozen=True):
 
     ids: Ids = Ids()
     failed: Ids = Ids()
-    """Those of them that did not take effect. There can only be some with ``if_fails="run"``."""
+    """The tasks among them that did not take effect. Empty, except with ``if_fails="run"``."""
 
     # As for App.task: a coroutine function is also a function, and type checkers take the first overload that fits.
     @overload

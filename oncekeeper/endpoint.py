@@ -1,7 +1,7 @@
 """Handlers in any language: the worker sends each task to an HTTP endpoint, which runs it and answers how it ended.
 
 docs/guides/other-languages.md says what an endpoint gets, and what its answers mean. A request that got no answer
-may have taken effect, so the task is then in doubt. If the request cannot have arrived, it has only failed.
+may have taken effect, so the task is then in doubt. If the request cannot have arrived, the task has simply failed.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ SECRET_BYTES_MIN = 16
 CONNECT_S = 10.0
 CHECK_S = 30.0
 IDLE_S = 1.0
-"""How long an unused connection stays open. Servers close theirs after two to five seconds. If one did so in the
-moment in which a task is sent, nobody would know whether the task arrived."""
+"""How long an unused connection stays open. Servers close theirs after two to five seconds. If a server closed the
+connection just as a task is sent, the task would be in doubt."""
 ANSWER_CHARS = 300  # of an answer in an error message
 
 REFUSED = {400, 410, 422}
@@ -53,7 +53,7 @@ BUSY = 503
 
 
 class EndpointError(ForeignError):
-    """The endpoint did not run the task, or answered that the task failed. It is tried again."""
+    """The endpoint did not run the task, or answered that the task failed. The task is tried again."""
 
 
 class Endpoint(Foreign):
@@ -67,9 +67,9 @@ class Endpoint(Foreign):
     ``NO_PROXY`` names the endpoint's host. By default there is none, because most endpoints are internal.
 
     ``marks_answers=True``: the endpoint's code puts the task's id into the header ``Oncekeeper-Task`` of its
-    answers. Then no answer without it is believed to mean "done" or "failed", and the task is in doubt instead.
-    By default an answer without it is believed, unless it looks like the error page of a server or proxy.
-    ``False`` believes those pages, too.
+    answers. Then an answer without this header never counts as "done" or "failed": the task is in doubt instead. By
+    default such an answer counts, unless it looks like the error page of a server or proxy. With ``False``, those
+    pages count, too.
     """
 
     def __init__(
@@ -266,7 +266,7 @@ def _proxy_for(url: str) -> str:
 
 
 def _checked_proxy(url: str) -> str:
-    """Raises ValueError, without the URL, because it may have a password."""
+    """Returns ``url`` or raises ValueError. The error leaves out the URL, which may contain a password."""
     with suppress(ValueError):
         parts = urlsplit(url)
         if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:

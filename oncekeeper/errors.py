@@ -146,8 +146,9 @@ class TimeIsUp(BaseException):
 class ResultLost(OncekeeperError):
     """The task took effect, once, but what its handler returned is not known.
 
-    Its worker or node died before it reported the result, and evidence settled the task; or the history that held
-    the result is gone; or the result could not be stored, because it has no JSON form or is too large.
+    Its worker or node died before it reported the result, and the task was then counted as executed;
+    or the history that held the result is gone; or the result could not be stored, because it has no JSON form or
+    is too large.
     """
 
     _is_for_good = False

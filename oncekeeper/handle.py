@@ -1,4 +1,4 @@
-"""Handles: through them a program asks about the tasks that it submitted, and steers them."""
+"""Handles: through them a program asks about the tasks that it submitted, and controls them."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Handle(Generic[R_co]):
         return cluster_id_of(self._client)
 
     def _asked(self) -> TaskClient:
-        """Returns the client. If the handler that runs here has submitted the task, stores it first."""
+        """Returns the client. If the calling handler has submitted the task, stores the task first."""
         if (owned := owned_here()) is not None:
             owned.make_exist(self.task_id)
         return self._client
@@ -239,7 +239,7 @@ class Handles(Sequence[Handle[R]]):
 
 
 def cluster_id_of(client: object) -> str:
-    """Returns the id of the client's cluster; "" if it does not know it, as if it was given only addresses."""
+    """Returns the id of the client's cluster; "" if it is unknown, as for a client that has only addresses."""
     try:
         return str(getattr(getattr(client, "cluster", None), "cluster_id", ""))
     except NoCluster:
@@ -254,7 +254,7 @@ def ids_before(after: Before | None, cluster_id: Callable[[], str] = str) -> Ids
     """Returns the ids of the tasks that another one waits for. Raises InvalidTask, also if they are known to be of
     another cluster: there the same numbers are other tasks."""
     named: list[tuple[int, int] | bytes] = []
-    given: Any = () if after is None else after  # anything, because not every program is checked by its types
+    given: Any = () if after is None else after  # Any, because callers may ignore the type hints
     if isinstance(given, str | bytes) or not isinstance(given, Handle | Iterable):
         raise InvalidTask("after", f"must be a handle, or several, not {type(given).__name__}")
     for part in (given,) if isinstance(given, Handle | Handles) else given:

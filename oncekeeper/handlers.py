@@ -77,7 +77,8 @@ class CheckStrategy(Protocol):
 
 
 class Defaults(TypedDict, total=False):
-    """Options that an ``App`` takes for all its tasks, and ``App.task``, which explains them, for one."""
+    """Options that ``App`` takes for all its tasks, and ``App.task`` for one handler. ``App.task`` explains
+    them."""
 
     ttr: Duration | None
     retries: int | None
@@ -111,7 +112,7 @@ class TaskOptions(Defaults, total=False):
 class Handler:
     """One handler, as workers call it. Nodes learn its attributes (``HandlerInfo`` in worker/messages.py).
 
-    Raises ValueError for a wrong option. ``App`` adds the handler's name.
+    Raises ValueError for a wrong option. ``App`` adds the handler's name to the message.
     """
 
     def __init__(
@@ -173,7 +174,8 @@ class Handler:
         self.keep_types = keep_types
         self.middleware: Sequence[Middleware] = ()
         self.owns_tasks = True
-        """Whether what the handler submits is stored when it has returned (oncekeeper/submits/owned.py)."""
+        """Whether the handler's submits are stored only when the handler has returned
+        (oncekeeper/submits/owned.py)."""
         self.strategy: CheckStrategy | None = None
         self.check_function: Callable[..., Any] | None = None
         self._declared_delayed: Callable[..., Any] | None = None
@@ -229,7 +231,8 @@ class Handler:
 
     @property
     def delayed_function(self) -> Callable[..., Any] | None:
-        """What delayed tasks call. It takes the arguments of ``function``, whatever order the user's one has."""
+        """The function that delayed tasks call. It takes its arguments as ``function`` does, even if the user's
+        function for delayed tasks has its parameters in another order."""
         if (declared := self._declared_delayed) is None:
             return None
 
@@ -344,7 +347,7 @@ class Handler:
         return answer
 
     def keep(self, task: CurrentTask, value: object) -> str:
-        """Stores a result for the tasks after this one, if the handler was declared so. It may block. A result
+        """Stores a result for the tasks after this one, if the handler has ``keep_result``. It may block. A result
         without a JSON form is not stored. Returns a note if the log refuses the result, for the task's history."""
         if self.keep_result:
             with suppress(UnencodableResult):
@@ -366,8 +369,8 @@ class Handler:
         return any(isinstance(each, ResultLost) and each._is_for_good for each in errors)
 
     def encode_result(self, value: object) -> bytes:
-        """Returns the JSON text of the handler's result. Raises UnencodableResult if it has none, or a too large
-        one."""
+        """Returns the JSON text of the handler's result. Raises UnencodableResult if it has no JSON form, or is too
+        large."""
         if value is None:
             return b"null"
         result = self.signature.returns.encode(value)

@@ -1,4 +1,4 @@
-"""Handlers in Java, run by a JVM in each worker process. ``Handler.java`` says what such a class has.
+"""Handlers in Java, run by a JVM in each worker process. ``Handler.java`` defines the interface of such a class.
 
 JPype (the extra ``oncekeeper[java]``) starts the JVM and calls it. A process can have only one JVM, so it gets the
 class paths and options of all classes that the application declares.
@@ -21,7 +21,7 @@ from oncekeeper.text.cutting import cut
 
 INTERFACE = "oncekeeper.Handler"
 OPTIONS = ("-Xmx512m", "-XX:+UseSerialGC")
-"""A worker process may have a gigabyte (the setting ``memory_bytes_max``)."""
+"""The heap must fit into the gigabyte that a worker process may use (the setting ``memory_bytes_max``)."""
 TRACE_CHARS_MAX = 3000
 
 
@@ -37,7 +37,7 @@ def java_error(name: str) -> type[JavaError]:
 
 @functools.cache
 def _error_of(names: tuple[str, ...]) -> type[JavaError]:
-    """``names``: of the exception's class, and of all classes above it."""
+    """``names``: the names of the exception's class and of all its superclasses."""
     return type(names[0], tuple(map(java_error, names)), {})
 
 
@@ -50,7 +50,7 @@ class _Thread:
         self.id = threading.get_ident()
         self._class = jpype.JClass("java.lang.Thread")
         self._thread = self._class.currentThread()
-        # Threads that Java has not started lack this. Libraries look for their parts with it.
+        # A thread that Java did not start has no context class loader. Libraries need one to find their classes.
         self._thread.setContextClassLoader(jpype.JClass("java.lang.ClassLoader").getSystemClassLoader())
         self.is_stopped = False
 
@@ -66,7 +66,7 @@ class _Thread:
 
 
 class _Threads(threading.local):
-    """Has one of these for each thread."""
+    """Holds one _Thread for each thread."""
 
     def __init__(self) -> None:
         self.mine = _Thread()
@@ -127,7 +127,7 @@ class JavaClass(Embedded):
         import jpype
 
         paths = dict.fromkeys(path for each in self._all for path in each.path)
-        # Our own must not stand beside those of the application: of two sizes, Java takes the last.
+        # Use the default options only if the application gives none: of two heap sizes, Java takes the last.
         given = [each._options for each in self._all if each._options is not None] or [OPTIONS]
         options = dict.fromkeys(option for some in given for option in some)
         try:
@@ -140,7 +140,7 @@ class JavaClass(Embedded):
         if self._object is None:
             self.load()
         result = self._call(task, self._object.handle, *_values(task, arguments))
-        # A text in Java may have half a character. The task is done all the same.
+        # A Java string may contain half of a surrogate pair. The task still counts as done.
         return None if result is None else result_of(_text(lambda: result).encode())
 
     def check(self, task: CurrentTask, arguments: bytes) -> bool | None:
@@ -166,14 +166,14 @@ class JavaClass(Embedded):
 
     @staticmethod
     def _raised(error: Exception, is_stopped: bool) -> BaseException:
-        """Returns what stands for an exception from Java."""
+        """Returns the Python error to raise for an exception from Java."""
         import jpype
 
         if not isinstance(error, jpype.JException):
             return error
         names = tuple(each.__name__ for each in type(error).__mro__)
         names = names[: names.index("java.lang.Throwable") + 1]
-        # Whatever fails while the exception is described must not change what it says about the task.
+        # An error in reading the exception's text must not change the outcome of the task.
         text = _text(error.getMessage)
         if is_stopped:
             return TimeIsUp(f"{names[0]}: {text}")
@@ -190,7 +190,7 @@ def _values(task: CurrentTask, arguments: bytes) -> tuple[object, ...]:
 
 
 def _text(get: Callable[[], object]) -> str:
-    """Returns a text from Java; "?" if it cannot be had."""
+    """Returns a text from Java; "?" if reading it fails."""
     try:
         value = get()
         return "" if value is None else str(value)

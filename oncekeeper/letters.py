@@ -1,4 +1,4 @@
-"""What an application is told of a task that did not work out."""
+"""The ``Letter`` that tells an application about a dead letter, or about a suspect that waits for a person."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 ON_DEAD, ON_HELD = "on_dead", "on_held"
-"""The names of the handlers that are told, in each application."""
+"""The names of the handlers that get the letters, in each application."""
 
 
 class Letter(msgspec.Struct, frozen=True):

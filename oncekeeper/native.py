@@ -39,7 +39,7 @@ class _Call(threading.local):
         self.task = _Task()
         self.answer = ctypes.c_void_p()
         self.pointers = ctypes.pointer(self.task), ctypes.pointer(self.answer)
-        self.told: tuple[str, int, int, int] | None = None  # what ``task`` has, but for id and arguments
+        self.told: tuple[str, int, int, int] | None = None  # the values in ``task``, except id and arguments
 
     def fill(self, task: CurrentTask, arguments: bytes) -> None:
         # The task before this one may have been interrupted here, or before its answer was taken.
@@ -85,7 +85,8 @@ class NativeLibrary(Embedded):
                     f"{self!r} has no function {missing[0]}: oncekeeper.h says which ones it must have"
                 )
             libc = ctypes.CDLL(None)
-            # The output of a worker is a pipe, for which C keeps some thousand characters back, also when it ends.
+            # A worker's output is a pipe, so C buffers some thousand characters, and does not write them even when
+            # the worker ends. Make it write each line at once.
             libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, LINES, ctypes.c_size_t(0))
             handle, check, release = (getattr(library, name) for name in FUNCTIONS)
             release.argtypes, release.restype = [ctypes.c_void_p], None

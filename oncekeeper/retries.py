@@ -1,4 +1,4 @@
-"""What a handler raises to say whether its task is tried again, and when."""
+"""The errors that a handler raises to say whether its task is tried again, and when."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ also when clocks change:
   in the skipped one.
 
 The library cronsim reads the line, and says which days fit it. The search is our own, day by day, because cronsim's
-can go round in a circle where clocks change at another time than a full hour (Pacific/Chatham).
+search can loop for ever in zones whose clocks do not change at a full hour (Pacific/Chatham).
 
 Intervals are counted from the beginning of 1970 in UTC. So ``every("10s")`` fires at :00, :10, :20, … whichever
 node is the leader, and also after the schedule was stored again.

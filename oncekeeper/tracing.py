@@ -1,7 +1,7 @@
-"""Traces of OpenTelemetry that go on from the program that submits a task to the handler that runs it.
+"""Continues OpenTelemetry traces from the program that submits a task to the handler that runs it.
 
-``submit`` stores with the task in which span it was called. ``traced`` is a middleware that makes a span for each
-attempt, as a child of that one.
+``submit`` stores the current span with the task. ``traced`` is a middleware that makes a span for each
+attempt, as a child of the stored span.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def trace_context() -> tuple[str, str]:
 
 
 def _shortened(entries: list[str]) -> str:
-    """Joins the entries. If they are too long, whole ones go: first the long ones, then those at the end."""
+    """Joins the entries. If they are too long, drops whole entries: first the long ones, then those at the end."""
     while len(state := ",".join(entries)) > TRACESTATE_CHARS_MAX:
         long = [at for at, each in enumerate(entries) if len(each) > _LONG_ENTRY_CHARS]
         del entries[long[-1] if long else -1]

@@ -69,7 +69,7 @@ class ApiClient:
         TLS. ``name``: of the cluster, for errors."""
         self.addresses = list(addresses)
         self.float_hook: Callable[[str], Any] | None = None  # reads the numbers in answers, as in msgspec
-        self._first = 0  # the one that answered last
+        self._first = 0  # the node that answered last
         self._token = token
         self._tls = tls
         self._name = name
@@ -170,7 +170,7 @@ class ApiClient:
 
     def _request(self, node: str, method: str, path: str, body: bytes | None, kind: str) -> bytes:
         """Returns head and body in one piece, so that the node wakes only once. Raises NoReply if the path or the
-        token would break the head. Nodes know this very head, and are quicker with it (node/http/shortcut.py)."""
+        token would break the head. Nodes have a fast path for exactly this head (node/http/shortcut.py)."""
         if not _PATH.fullmatch(path):
             raise NoReply(ValueError(f"a path must be ASCII without spaces, not {path!r}"), was_sent=False)
         if not (self._token.isascii() and self._token.isprintable()):
@@ -226,7 +226,7 @@ def _read_reply(sock: socket.socket, method: str) -> tuple[Reply, bool]:
 
 
 class _Answer(io.RawIOBase):
-    """Stands for a socket of which the ``first`` bytes were read already."""
+    """Wraps a socket whose ``first`` bytes were read already, and returns them again."""
 
     def __init__(self, first: bytes, sock: socket.socket) -> None:
         self._first = io.BytesIO(first)

@@ -1,4 +1,4 @@
-"""Notices when a cluster's directory tells of other nodes or settings."""
+"""Notices when the nodes or settings in a cluster's ``cluster.json`` change."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class ClusterWatch:
             with suppress(NoCluster):
                 found = find_cluster(self.cluster.directory)
                 self._written_ns = written_ns
-                # Not a new cluster in the same directory: our ids are those of the old one.
+                # Ignore a new cluster in the same directory: our task ids come from the old cluster.
                 if found.cluster_id == self.cluster.cluster_id:
                     self.cluster = found
         return self.cluster

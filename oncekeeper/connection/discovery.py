@@ -115,7 +115,7 @@ def find_cluster(
 
 
 def _variable(environ: Mapping[str, str], name: str) -> str:
-    """A value that came from a file or from a secret of Kubernetes often ends with a line end."""
+    """Returns the value, stripped: one from a file or a Kubernetes secret often ends with a newline."""
     return environ.get(name, "").strip()
 
 
@@ -133,7 +133,7 @@ def tls_context(ca: str) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         if ca.startswith(CA_INLINE):
-            # The program `base64` breaks its lines, and people give it the file, which is in PEM.
+            # Also accept the output of `base64 ca.pem`: it has line breaks, and encodes PEM instead of DER.
             given = base64.b64decode("".join(ca.removeprefix(CA_INLINE).split()), validate=True)
             is_pem = b"-----BEGIN " in given
             context.load_verify_locations(cadata=pem_of(given, "CERTIFICATE").decode() if is_pem else given)
@@ -162,7 +162,7 @@ def inline_ca(file: str | os.PathLike[str]) -> str:
 def _by_addresses(text: str, token: str, ca: str) -> Cluster:
     urls = []
     for part in text.split(","):
-        url = part.strip().rstrip("/").removesuffix("/v1")  # the routes begin with it
+        url = part.strip().rstrip("/").removesuffix("/v1")  # the routes begin with /v1 already
         try:
             parts = urlsplit(url)
             good = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port is not None

@@ -1,6 +1,6 @@
 """Reads certificates and keys in PEM, also after an editor has saved them, or a person has pasted them.
 
-OpenSSL reads no UTF-16, and passes over an indented certificate in silence. So it gets a clean text from here.
+OpenSSL reads no UTF-16, and silently skips an indented certificate. So this module gives it a clean text.
 """
 
 from __future__ import annotations
@@ -61,5 +61,5 @@ def _block(text: str, begin: re.Match[str]) -> str:
 def authorities_in(path: str | os.PathLike[str]) -> dict[str, Any]:
     """Returns the arguments with which ``ssl`` trusts the certificates in a file. Raises OSError and BadText."""
     pem = read_pem(path, "CERTIFICATE").decode()
-    # Python takes OpenSSL's own form of certificates only from a file.
+    # Python accepts OpenSSL's "TRUSTED CERTIFICATE" blocks only from a file.
     return {"cafile": path} if "BEGIN TRUSTED " in pem else {"cadata": pem}

@@ -1,4 +1,4 @@
-"""What programs ask nodes about tasks, and how they steer them."""
+"""The client's methods that ask nodes about tasks, and that cancel, retry or reschedule tasks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _log = logging.getLogger("oncekeeper.client")
 
 
 class TaskQueries:
-    """``Client`` inherits this, and sends the requests."""
+    """A base class of ``Client``. The client implements ``request``."""
 
     _timeout_s: float
     _asking: ThreadPoolExecutor | None
@@ -130,8 +130,8 @@ class TaskQueries:
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         """Waits until the task has ended, and returns its result as plain JSON values.
 
-        Raises ResultLost if the task took effect but no node has its result: because evidence settled the task, or
-        because the node that ran it is gone.
+        Raises ResultLost if the task took effect but no node has its result: because it was in doubt and then
+        counted as executed, or because the node that ran the task is gone.
         """
         steps = self._waiting(task_id, timeout_s, _WAIT_S, _endless_waiter(timeout_s))
         while not (ended := _step(steps))[0]:
@@ -143,8 +143,8 @@ class TaskQueries:
     ) -> Generator[None, None, Any]:
         """Asks nodes for the result until there is one, and returns it. Yields when the caller has to pause.
 
-        ``hold_s``: how long a node may wait for the result before it answers. ``handler``: the one that waits
-        without a timeout, which is worth a warning after a while; "" if there is none.
+        ``hold_s``: how long a node may wait for the result before it answers. ``handler``: the name of the calling
+        handler if it waits without a timeout, else "". Such a wait logs a warning after a while.
         """
         text = _existing(task_id)
         now = time.monotonic()
@@ -221,7 +221,7 @@ class TaskQueries:
 
 
 def _existing(task_id: TaskId) -> str:
-    """Returns the id as a text. If the handler that runs here has submitted the task, stores it first."""
+    """Returns the id as a text. If the calling handler has submitted the task, stores the task first."""
     if (owned := owned_here()) is not None:
         owned.make_exist(task_id)
     return id_text(task_id)

@@ -3,8 +3,8 @@
 Python gives a new thread an empty context. So ``current_task()`` would have no answer there, and what the thread
 submits would belong to nothing.
 
-- A thread inherits from the code that starts it. It may live on and serve others, so it is a part of that code only
-  while that code runs.
+- A thread inherits from the code that starts it. The thread may outlive that code and work for other callers, so
+  the inherited values count only while that code runs.
 - A call in a pool inherits from the code that hands it over, no matter who has made the pool.
 """
 
@@ -42,7 +42,7 @@ def variable(name: str, default: T) -> ContextVar[T]:
 
 
 started_thread: ContextVar[threading.Thread | None] = variable("oncekeeper_started_thread", None)
-"""The thread that a handler or a block has started, in that thread and in all that it starts."""
+"""The thread that a handler or a block has started. Set in that thread, and in all threads that it starts."""
 
 pool_call: ContextVar[PoolCall | None] = ContextVar("oncekeeper_pool_call", default=None)
 open_block: ContextVar[Any] = variable("oncekeeper_together", None)
@@ -67,8 +67,8 @@ class PoolCall:
 
 
 def pass_on() -> None:
-    """Changes the classes of threads and pools for good. Others, such as Sentry, may change them after us, so we
-    cannot undo it. Call it again if ``multiprocessing.pool`` may have been imported meanwhile."""
+    """Patches the classes of threads and pools permanently. Other libraries, such as Sentry, may patch them later,
+    so we cannot undo it. Call it again if ``multiprocessing.pool`` may have been imported meanwhile."""
     with fork_safety.none_meanwhile():
         from concurrent.futures import Future, ThreadPoolExecutor  # not at the top: few programs need it
 
@@ -110,7 +110,8 @@ def _start(start: Callable[[threading.Thread], None], thread: threading.Thread) 
 def _run(
     task: CurrentTask | None, values: dict[ContextVar[Any], Any], run: Callable[[], None], *_: object
 ) -> None:
-    """Sentry replaces ``run`` of each thread, too, and calls what it found there with the thread."""
+    """Ignores further arguments: Sentry also replaces each thread's ``run``, and passes the thread to the old
+    one."""
     starter.set(task)
     for each, value in values.items():
         each.set(value)
@@ -122,7 +123,7 @@ def _run(
 
 
 _in_pool = ContextVar("oncekeeper_in_pool", default=False)
-"""True while a pool takes a call. The threads that it starts then serve all who use the pool."""
+"""True while a pool takes a call. Threads that it starts then inherit nothing: they serve all users of the pool."""
 
 
 def _hand_over(method: Callable[..., Any], pool: object, /, *args: Any, **kwargs: Any) -> Any:

@@ -19,7 +19,7 @@ ONE_KEY = "is one key for many tasks: give keys=[...] to submit_many"
 
 
 class SubmitOptions(TypedDict, total=False):
-    """What ``Task.options`` takes, which explains them, and ``Client.submit``."""
+    """The options of ``Task.options`` and ``Client.submit``. ``Task.options`` explains them."""
 
     key: str | None
     ttr: Duration | None
@@ -65,8 +65,8 @@ def checked(
     if_fails: str | None = None,
     submit_now: bool = False,
 ) -> Options:
-    """Raises InvalidTask for a wrong option. ``client`` returns the client that submits. It is needed only if there
-    are tasks before these: they must be of the same cluster."""
+    """Raises InvalidTask for a wrong option. ``client`` returns the client that submits. It is called only with
+    ``after``, whose tasks must belong to the same cluster."""
     check_chosen(delay, due, then)
     check_after(if_fails, after is not None)
     before = NO_IDS if after is None else ids_before(after, lambda: _cluster_id(client))

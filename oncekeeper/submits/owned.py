@@ -12,8 +12,8 @@ work that submitted them takes effect, and dropped if it does not:
     held     the effect is committed, with an outbox                          stored, in that transaction
     held     the effect is committed, without one                             held, outside of all transactions
     held     the connection is lost during that commit                        unknown
-    unknown  the handler's next commit shows what became of that one          held, and then as above
-    held     the effect turns out to be that of an earlier attempt            dropped; the notes of that one count
+    unknown  the next commit shows the outcome of the lost commit             held, and then as above
+    held     the effect turns out to be that of an earlier attempt            dropped; that attempt's notes count
     any      the worker dies, and a check or a person says "executed"         stored from its note, if it has one
 
 "Stored" and "dropped" are final. Transactions are those of the engine of ``checks.sql``
@@ -52,7 +52,7 @@ from oncekeeper.submits import inherited
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_id, note_of
 
 TOGETHER_MAX = 65_536
-"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it is over."""
+"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
 BYTES_MAX = 256 << 20
 """The most bytes of arguments that a worker holds back for one handler. More would take long to store at once."""
 _LATE_S = 60.0
@@ -103,9 +103,9 @@ def batches_of(submits: Iterable[Submit]) -> list[TaskBatch]:
 
 
 def outliving(submits: Iterable[Submit], own_thread: threading.Thread | None = None) -> list[Submit]:
-    """Returns the submits of threads that outlive the handler or block that has started them, and has raised.
+    """After a handler or block has raised: returns the submits of its threads that are still alive.
 
-    Such a thread may send what all handlers give it, so its tasks must not be dropped."""
+    Such a thread may submit for all handlers, so its tasks must not be dropped."""
     until = time.monotonic() + _THREADS_END_S
     found = []
     for each in submits:
@@ -117,7 +117,7 @@ def outliving(submits: Iterable[Submit], own_thread: threading.Thread | None = N
 
 
 class Transaction:
-    """A transaction of the handler, as the submits that were made while it was open."""
+    """A transaction of the handler, with the submits that were made while it was open."""
 
     def __init__(self, owned: OwnedTasks) -> None:
         self.owned = owned
@@ -153,11 +153,11 @@ class OwnedTasks:
         self._attempt = attempt_of(task)
         self._pid = os.getpid()
         self._waiting: dict[Submit, None] = {}  # held or unknown, in their order
-        self._tasks = self._size = 0  # of those
+        self._tasks = self._size = 0  # the totals of _waiting
         self._late_s = 0.0  # after this time of the monotonic clock, the next submit is worth a warning
         self._by_id: dict[TaskId, Submit] | None = None  # made when the handler first asks about a task
         self._by_key: dict[bytes, tuple[Submit, TaskBatch]] = {}  # the tasks that got a key from the program
-        self._existing: set[TaskId] = set()  # those of them that somebody had submitted before
+        self._existing: set[TaskId] = set()  # the tasks in _by_key that were submitted before
         self._notes = 0
         self._noting: OwnedStore | None = None  # a client of our own cluster
         self._stale_notes: list[int] = []  # of submits that were stored or dropped
@@ -191,7 +191,7 @@ class OwnedTasks:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the end of the handler has nothing to store or to tell."""
+        """Whether the end of the handler has nothing to store or to report."""
         return self.is_empty and not (self.undone or self.earlier_fence or self.is_in_doubt)
 
     def _finish(self, submits: Iterable[Submit], state: SubmitState) -> list[Submit]:
@@ -224,12 +224,12 @@ class OwnedTasks:
     def keys_of(self, client: OwnedStore, handler: str, bodies: Sequence[bytes]) -> tuple[list[str], Numbers]:
         """Returns keys that are the same in each attempt, if the arguments are the same."""
         keys, numbered = [], []
-        # Several clusters may submit to that of ``client``, and they have tasks with the same ids.
+        # Handlers of several clusters may submit to the cluster of ``client``, and their task ids may be equal.
         ours = self.task.id_text if client.cluster_id == self._home else f"{self._home}/{self.task.id_text}"
         with fork_safety.none_meanwhile():
             for body in bodies:
                 digest = digest_of(handler, body)
-                # Equal tasks are counted, so that each of them is one of its own.
+                # Number equal tasks, so that each gets its own key.
                 numbers = self._free_numbers.setdefault(digest, [1])
                 number = heappop(numbers)
                 if not numbers:
@@ -268,7 +268,7 @@ class OwnedTasks:
 
     def known(self, submits: Sequence[Submit]) -> int | None:
         """Returns how many of these tasks had been submitted before with the same keys; None if the log cannot
-        tell. Raises KeyConflict. The tasks are stored later, when an error would come too late."""
+        tell. Raises KeyConflict now, because the handler can no longer get an error when the tasks are stored."""
         client, batches = submits[0].client, [batch for batch in batches_of(submits) if batch.keys]
         if not batches:
             return 0
@@ -303,7 +303,8 @@ class OwnedTasks:
             if self._tasks + tasks > TOGETHER_MAX or self._size + size > BYTES_MAX:
                 _log.info("%s submits too much to hold it back, so some of it starts now", self.task.handler)
                 self._store_early(self._in_state(SubmitState.HELD))
-            if self._lost_commit is None:  # otherwise the notes could have a transaction and its repetition
+            # Otherwise the notes could list the submits of the lost transaction, and those of its repetition too.
+            if self._lost_commit is None:
                 self._write_notes(submits)
             with fork_safety.none_meanwhile():
                 if self._attempt.phase is not Phase.RUNNING:
@@ -331,7 +332,7 @@ class OwnedTasks:
         """Call this if submits have failed or were undone.
 
         The handler may repeat them. Then they need the same keys and ids as in another attempt, in which nothing
-        failed. That also keeps those from running twice which were stored already."""
+        failed. So tasks that were stored already do not run twice."""
         with fork_safety.none_meanwhile():
             for each in submits:
                 if each.is_given_back:
@@ -381,7 +382,8 @@ class OwnedTasks:
         return bool(self._stale_notes or self._lacking_notes(self._in_state(SubmitState.HELD)))
 
     def update_notes(self) -> None:
-        """Makes the notes say what is held. Call it before the effect is committed. Raises as ``hold``."""
+        """Updates the notes to list the held submits. Call it before the effect is committed. Raises as
+        ``hold``."""
         with self._writing:
             self._write_notes(self._in_state(SubmitState.HELD))
 
@@ -406,8 +408,8 @@ class OwnedTasks:
         return None if task_id in self._early.get(_cluster_of(found.client), ()) else found
 
     def make_exist(self, task_id: TaskId) -> None:
-        """Stores a held task, because the handler asks about it. The others are stored with it, because it may
-        need them. But a transaction keeps its submits, unless this task is one of them."""
+        """Stores a held task, because the handler asks about it. Also stores the other held tasks, because this
+        task may need them. But the submits of open transactions stay held, unless this task is one of them."""
         with self._writing:
             if (asked := self.holding(task_id)) is None:
                 return
@@ -447,7 +449,7 @@ class OwnedTasks:
         with fork_safety.none_meanwhile():
             undone = _pop_after(transaction.submits, -1 if savepoint is None else savepoint)
             if savepoint is None:
-                # A transaction that has only read leaves the decision to those that write.
+                # If this transaction has only read, keep the submits that also belong to a writing transaction.
                 if undone and not transaction.has_written:
                     others = self._of_writers(but=transaction)
                     undone = [each for each in undone if each not in others]
@@ -470,9 +472,9 @@ class OwnedTasks:
 
     def committing(self, transaction: Transaction) -> list[Submit]:
         """Call it when the effect's mark is inserted, and not yet committed. Returns the submits that count as a
-        part of the effect: all but those of other transactions that write."""
+        part of the effect: all except those of other writing transactions."""
         with fork_safety.none_meanwhile():
-            self._resolve(has_committed=False)  # otherwise the mark would have been there
+            self._resolve(has_committed=False)  # a lost commit has failed, or its mark would exist
             others = self._of_writers(but=transaction) - set(transaction.submits)
             return [each for each in self._in_state(SubmitState.HELD) if each not in others]
 
@@ -497,7 +499,8 @@ class OwnedTasks:
                     each.state = SubmitState.UNKNOWN
 
     def withdraw(self, submits: Sequence[Submit]) -> None:
-        """A block has raised after it had handed over these submits for a commit. They stay if that has worked."""
+        """A block has raised after it had handed over these submits for a commit. They stay if the commit
+        succeeded."""
         with fork_safety.none_meanwhile():
             if self._lost_commit is not None:
                 self._lost_commit += [each for each in submits if each.state is SubmitState.UNKNOWN]
@@ -548,8 +551,8 @@ class OwnedTasks:
                 notes = ids_of(note_id(self.task.id, self.task.fence, at) for at in range(self._notes))
                 home = "" if is_home else self._home
                 mark = mark_of(self.task.id, self.task.handler, home, notes if is_home else NO_IDS)
-                # If the mark stands in another cluster, the worker of an earlier attempt has died before it stored
-                # the rest here.
+                # If the mark exists already in another cluster, the worker of an earlier attempt has died before it
+                # stored the rest here.
                 if not client.put_owned(batches, mark, self.task if is_home else None) and is_home:
                     raise AlreadyExecuted(
                         f"task {self.task.id_text} has returned before, and what it submitted is stored"
@@ -641,7 +644,7 @@ def _counted(submits: Iterable[Submit]) -> Counter[str]:
 
 
 def _cluster_of(client: OwnedStore) -> object:
-    """A client that has only addresses does not know its cluster, and stands for it."""
+    """Returns the cluster's id, or the client's identity if the client has only addresses and knows no id."""
     return client.cluster_id or id(client)
 
 

@@ -52,14 +52,14 @@ class OwnedStore(Protocol):
         self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
     ) -> bool:
         """Stores what a handler has submitted, with a mark if the log takes one. Tries until it succeeds. Returns
-        False if the mark of another attempt stands, and nothing was stored. ``waiting``: a task that gets more time
+        False if the mark of another attempt exists, and nothing was stored. ``waiting``: a task that gets more time
         if the log cannot be reached."""
         ...
 
 
 def submitted_at(batches: Sequence[TaskBatch], now_ms: int) -> list[TaskBatch]:
-    """Returns the tasks as if they were submitted now, when they are stored. The handler may have run for hours, or
-    a person has decided about it days later. Tasks that expire would never start."""
+    """Returns the tasks with ``now_ms`` as the time of their submit. The handler may have run for hours, or a
+    person may have decided about it days later. With the old time, tasks that expire would never start."""
     return [
         msgspec.structs.replace(batch, submitted_ms=now_ms) if batch.submitted_ms else batch
         for batch in batches
@@ -77,8 +77,8 @@ def digest_of(handler: str, body: bytes) -> str:
 def mark_of(task_id: TaskId, handler: str, home: str = "", replaces: Ids = NO_IDS) -> ReturnMark:
     """Returns a new mark of this task. ``replaces``: notes that are not needed any more.
 
-    ``home``: the id of the cluster that runs the task, if the mark is for the log of another cluster. That one has
-    other tasks with the same numbers."""
+    ``home``: the id of the cluster that runs the task, if the mark is for the log of another cluster. That cluster
+    has other tasks with the same ids."""
     # No user's queue begins with "+".
     mark_id = keyed_id("+returned", f"{home}/{id_text(task_id)}")
     return ReturnMark(mark_id, handler, b'"%b"' % os.urandom(8).hex().encode(), replaces)
@@ -92,8 +92,8 @@ def note_id(task_id: TaskId, fence: int, number: int) -> bytes:
 
 
 def note_of(task: CurrentTask, number: int, batches: Sequence[TaskBatch]) -> TaskResult:
-    """Returns a note. One without batches erases the earlier one of the same number. It must stay in the log,
-    because ``noted`` ends at a long gap."""
+    """Returns a note. A note without batches erases the earlier note of the same number. The empty note must stay
+    in the log, because ``noted`` stops reading at a long gap in the numbers."""
     text = b"[%b]" % b",".join(map(encode_batch, batches))
     return TaskResult(note_id(task.id, task.fence, number), task.handler, text)
 
@@ -191,7 +191,7 @@ class EarlyTasks:
         return ids_of([next(others) if each is None else each for each in found])
 
     def give_back(self, batches: Sequence[TaskBatch]) -> None:
-        """Call this if a submit was taken back. If the handler repeats it, the stored tasks are the same again."""
+        """Call this if a submit was taken back. If the handler repeats the submit, it gets the same ids again."""
         for batch in batches if self._stored else ():
             for task_id, body in zip(batch.ids, batch.bodies, strict=True):
                 if task_id in self._stored:

@@ -24,7 +24,7 @@ _log = logging.getLogger("oncekeeper.client")
 
 
 class OwnedWrites:
-    """``Client`` inherits this, and reaches the log."""
+    """A base class of ``Client``. The client implements the methods that reach the log."""
 
     @property
     def has_marks(self) -> bool:
@@ -45,7 +45,7 @@ class OwnedWrites:
     def put_owned(
         self, batches: Sequence[TaskBatch], mark: ReturnMark | None, waiting: CurrentTask | None = None
     ) -> bool:
-        """Does what ``OwnedStore`` says. Without ``waiting``, the worker is ended at the task's time to run."""
+        """See ``OwnedStore.put_owned``. Without ``waiting``, the worker is ended at the task's time to run."""
         is_told = False
         batches = submitted_at(batches, self.wall_ms())
         while True:
@@ -92,7 +92,7 @@ class OwnedWrites:
         return batches
 
     def _put_each(self, batches: Sequence[TaskBatch]) -> None:
-        """Stores tasks, but for those whose key another task got in the meantime."""
+        """Stores tasks, except those whose key another task got in the meantime."""
         try:
             self._put(batches)
         except KeyConflict as error:

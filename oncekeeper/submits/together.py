@@ -10,11 +10,13 @@ Threads that the block starts, and calls that it hands to a pool, are a part of 
 (oncekeeper/submits/inherited.py).
 
 In a handler, the end of the block leaves the tasks to the running task (oncekeeper/submits/owned.py). With
-``submit_now=True`` it stores them there, too. With ``once=True`` they then get keys that are made of the running
-task's id and of their arguments, so that a second attempt submits the same tasks again, and each of them runs once.
+``submit_now=True`` the block stores them itself, as it does outside of handlers. With ``once=True`` they then get
+keys that are made of the running task's id and of their arguments, so that a second attempt submits the same tasks
+again, and each of them runs once.
 
-If the handler commits its effect (``checks.sql``) inside of the block, the running task gets the block's tasks so
-far before that commit. The handler does not run again after it, so an error or a crash would lose them for good.
+If the handler commits its effect (``checks.sql``) inside of the block, the block hands the tasks that it has so far
+to the running task, before that commit. The handler does not run again after the commit, so an error or a crash
+would otherwise lose them.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class Together:
             if not self.route.is_held:
                 self.route = self.route._replace(owned=owned_by(task), needs_keys=True)
         self.keys_max = TOGETHER_MAX if once else AFTER_MAX
-        """More tasks than this get no keys, unless the program asks for them, so that ``after`` can name them."""
+        """A submit of more tasks gets no automatic keys. The usual limit is what ``after`` can name."""
         self.is_open = self.has_raised = False
         self.thread: threading.Thread | None = None
         self._opened_in = 0
@@ -172,7 +174,7 @@ def _not_dropped(submits: Sequence[Submit]) -> list[Submit]:
 
 
 def _current() -> Together | None:
-    """A thread or an asyncio task that was started in a block may live longer than the block."""
+    """Returns the block if it is still open. A thread or asyncio task may outlive the block that started it."""
     block: Together | None = inherited.open_block.get()
     return block if block is not None and block.is_open else None
 
