@@ -2,7 +2,7 @@
 
 A plain function cannot tell the difference. A decorator can: it may read ``kwargs.get("tenant")``, or add ``db=``
 itself. So a decorated function is called as ``submit`` was called. A body has all arguments by name, and nodes of
-release 0.1.0 refuse a field that they do not know. So the number of positional arguments stands at the end of
+release 0.1.0 refuse a field that they do not know. So the number of positional arguments is encoded at the end of
 the body as white space, which every reader of JSON skips.
 """
 
@@ -40,7 +40,7 @@ def mark_of(body: bytes) -> int | None:
 
 
 class Caller:
-    """Makes the calls of one function, from arguments by name. What ``*args`` takes has the name "*args"."""
+    """Makes the calls of one function, from arguments by name. The values for ``*args`` have the name "*args"."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Caller:
         copied: frozenset[str] = frozenset(),
     ) -> None:
         """``declared``: the names of the function's parameters, also of those that a decorator supplies.
-        ``copied``: the parameters of whose defaults each call gets a copy."""
+        ``copied``: the parameters whose default is copied for each call."""
         self.wrappers = wrappers
         self.positional = [each.name for each in parameters if each.kind in POSITIONAL]
         self.rest = next(("*" + each.name for each in parameters if each.kind is VARIADIC[0]), "")
@@ -60,11 +60,11 @@ class Caller:
         }
         self._copied = copied
         self._fresh = sorted(copied - wrappers.names) if wrappers else []
-        # A decorator may pass what it supplies by name. Then the arguments after it need their names, too.
+        # A decorator may supply an argument by name. Then all later arguments must be passed by name, too.
         taken = {each.name for each in parameters}
         self.unshifted = next((at for at, name in enumerate(declared) if name not in taken), sys.maxsize)
         self.usual = 0 if wrappers and wrappers.prefers_names else min(len(self.positional), self.unshifted)
-        """How many arguments are passed by position at most, if nobody has said it."""
+        """How many arguments are passed by position at most, if the body does not give the number."""
         self._least = max(min(wrappers.least, self.unshifted), wrappers.required) if wrappers else 0
         self._most = min(len(self.positional), wrappers.most if wrappers else sys.maxsize)
 
@@ -83,7 +83,8 @@ class Caller:
         return {**values, **{name: self.default(name) for name in self._defaults if name not in values}}
 
     def call(self, values: dict[str, Any], positional: int | None = None) -> Arguments:
-        """Returns the call, and uses ``values`` up. ``positional``: how many were given by position."""
+        """Returns the arguments for a call, and changes ``values``. ``positional``: how many were given by
+        position."""
         rest = values.pop(self.rest, ())
         wanted = self.count(len(self.positional) if rest else positional)
         required = self.wrappers.required if self.wrappers else 0
@@ -112,8 +113,9 @@ class Caller:
 class Companion:
     """A function that gets the arguments of a handler: its check, or its function for delayed tasks.
 
-    Each parameter gets the argument of its name. If the handler has none of that name, it gets the one at its
-    position. Raises InvalidHandler if that leaves a doubt, or if the function cannot take the arguments.
+    Each parameter gets the argument of its name. If the handler has no parameter of that name, the parameter gets
+    the argument at the same position. Raises InvalidHandler if that is ambiguous, or if the function cannot take
+    the arguments.
     """
 
     def __init__(
@@ -158,7 +160,7 @@ class Companion:
         bind(*args, **kwargs)
 
     def call(self, arguments: Arguments) -> Arguments:
-        """Returns the call of this function for a call of the handler."""
+        """Converts the arguments of the handler to those for this function."""
         given = self._handler.values(arguments)
         rest = given.pop(self._handler.rest, ())
         values = {

@@ -57,7 +57,7 @@ def hints_of(name: str, function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def is_method(function: object) -> bool:
-    """Whether ``function`` stands in the body of a class, and needs an object that no task has."""
+    """Whether ``function`` is defined in a class and needs ``self`` or ``cls``, which no task can give."""
     if isinstance(function, classmethod):
         return True
     *outer, _ = getattr(function, "__qualname__", "").split(".")
@@ -158,7 +158,7 @@ def bound_names(function: Callable[..., Any]) -> frozenset[str]:
 
 
 class Wrappers(NamedTuple):
-    """What the decorators of a function expect of a call. They hide behind the function's own signature."""
+    """What the decorators of a function expect of a call. The function's signature does not show this."""
 
     required: int
     """How many arguments are always passed by position, also if they are defaults."""
@@ -195,7 +195,7 @@ def wrappers_of(function: Callable[..., Any]) -> Wrappers | None:
             required = sum(each.default is Parameter.empty for each in named)
             most = most if args else len(named)
         least = max(least, len(named) if kwargs or not args else sys.maxsize)
-        # Each of the two is loaded once to pass it on.
+        # A wrapper loads args and kwargs once to pass them on. A second load means that it reads them.
         reads_args |= _loads(code, args) > 1
         reads_kwargs |= _loads(code, kwargs) > 1 or code.co_kwonlyargcount > 0
         names.update(_texts(code.co_consts))

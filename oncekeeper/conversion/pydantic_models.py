@@ -1,7 +1,7 @@
 """Models of pydantic, as arguments and results of tasks.
 
-In JSON the fields have their Python names, unless the model's configuration says ``serialize_by_alias``. A model
-may write a field under another alias than the one under which it reads it. So aliases alone do not bring it back.
+In JSON the fields have their Python names, unless the model's configuration says ``serialize_by_alias``. The
+reason: a model may write a field under one alias and read it under another, so the field would be lost.
 
 This module does not import pydantic, because an application that has no models need not have it."""
 

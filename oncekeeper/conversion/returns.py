@@ -1,7 +1,7 @@
 """Converts a handler's result to JSON, and back to the type that the handler declares.
 
-The task has taken effect by then, so a result is dropped only if the conversion would change its value. If it only
-changes its type or loses fields, it is kept, and the worker's log says so once.
+The task has taken effect by then, so a result is dropped only if the conversion would change its value. If the
+result only changes its type or loses fields, it is kept, and the worker's log says so once.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class Signature:
         self._hints: dict[str, Any] = {}
         """The types of the arguments that a body may have, by their names there."""
         self._local: dict[str, str] = {}
-        """Why a parameter can only have its default, or what a decorator gives it."""
+        """The parameters that only their default or a decorator can fill, each with the reason."""
         taken = [
             each
             for each in declared.parameters.values()
@@ -107,7 +107,7 @@ class Signature:
         self._plain_fields = {field for field, kind in self._kinds.items() if keeps_plain(kind)}
         self._warned: set[str] = set()
         self._bound_shape: tuple[object, ...] = ()
-        """How many positional arguments the last call that fitted had, and its keywords. Most calls repeat it."""
+        """The number of positional arguments and the keywords of the last valid call. Most calls have the same."""
 
     def _declare(self, parameter: Parameter, hint: Any, is_wrapped: bool) -> bool:
         """Notes the type of a parameter. Returns False if only a decorator can give it a value."""
@@ -203,13 +203,13 @@ class Signature:
         return [self.encode(values, f"task {number}") for number, values in enumerate(named, at)]
 
     def _quickly(self, named: list[dict[str, Any]]) -> list[bytes] | None:
-        """Returns the bodies if all arguments arrive as they are. None: each task needs a closer look."""
+        """Returns the bodies if all arguments arrive as they are. None: each task must be checked separately."""
         if self._tagged or _OTHERS in self._hints:
             return None
         try:
             bodies = list(map(encode_json, named))
             arrived = self._decode_many(b"[%b]" % b",".join(bodies))
-        except Exception:  # noqa: BLE001 - the closer look meets it again, and names the task
+        except Exception:  # noqa: BLE001 - the check of each task raises it again, and names the task
             return None
         is_whole = (
             self._has_only_numbers
@@ -318,8 +318,9 @@ class Signature:
         return worst_change(value, arrived, self._kinds[self._field(name)])
 
     def _drifts(self, name: str, body: bytes, arrived: Mapping[str, Any]) -> bool:
-        """Whether a class computes a field from itself, as ``cents *= 100`` does. A class that only tidies a field
-        leaves it alone the second time, and one that sets the current time builds another object from each body."""
+        """Whether a class computes a field from itself, as ``cents *= 100`` does. Two cases do not count: a class
+        that only normalizes a field, which leaves it unchanged the second time; and a class that sets the current
+        time, which builds different objects from the same body."""
         if not are_equal(self._arrive(body)[name], arrived[name]):
             return False
         try:

@@ -66,7 +66,7 @@ def _simpler(value: Any) -> Any:
     if is_model(type(value)):
         return encode_model(value)
     if isinstance(value, str):
-        return str.__str__(value)  # not str(value): Django's SafeString answers that with itself
+        return str.__str__(value)  # not str(value): for Django's SafeString, that returns the SafeString
     if isinstance(value, int):
         return int.__int__(value)
     if isinstance(value, float):
@@ -107,8 +107,8 @@ def kinds_in(kind: kinds.Type) -> Iterator[kinds.Type]:
 
 
 def is_exact(kind: kinds.Type) -> bool:
-    """Whether a value of this kind has arrived unchanged if it is equal. Under ``Any`` that is not so: the member
-    of an IntEnum is equal to the number that arrives in its place."""
+    """Whether equality proves that a value of this kind has arrived unchanged. Under ``Any`` that is not so: the
+    member of an IntEnum is equal to the number that arrives in its place."""
     return not any(isinstance(each, kinds.AnyType) for each in kinds_in(kind))
 
 
@@ -127,7 +127,7 @@ def are_equal(one: object, other: object) -> bool:
 
 
 def keeps_plain(kind: kinds.Type) -> bool:
-    """Whether a value that ``is_plain`` arrives whole under this hint, if it fits at all."""
+    """Whether each plain value (``is_plain``) that fits this hint arrives unchanged."""
     return all(
         type(each) in _PLAIN_KINDS
         and isinstance(getattr(each, "key_type", ANY), (kinds.AnyType, kinds.StrType))
@@ -136,7 +136,7 @@ def keeps_plain(kind: kinds.Type) -> bool:
 
 
 def is_plain(values: Iterable[Any]) -> bool:
-    """Whether the values have only what JSON has."""
+    """Whether the values consist only of JSON's types."""
     left = list(values)
     for each in left:
         kind = type(each)
@@ -243,7 +243,8 @@ def _items(place: _Place) -> Iterator[Change | _Place]:
     elif isinstance(kind, kinds.NamedTupleType):
         inner = [field.type for field in kind.fields]
     if isinstance(arrived, _SETS):
-        # A set has no order, so find each item by its JSON form. If that has changed, any item shows the fields.
+        # A set has no order, so find each item by its JSON form. If that form has changed, compare with any other
+        # item: it has the same fields.
         some = next((each for each in arrived if each is not None), None)
         by_form = {_form_of(each): each for each in arrived}
         arrived, is_kept = [by_form.get(_form_of(each), some) for each in given], False

@@ -93,13 +93,13 @@ class Hooks:
                 _log.error("middleware %s has a second yield, after which nothing ran", _name(middleware))
             except StopIteration:
                 continue
-            except Exception as other:  # noqa: BLE001 - the task has ended, so its outcome stands
+            except Exception as other:  # noqa: BLE001 - the task has ended, so its outcome is final
                 # Python turns a StopIteration that leaves a generator into a RuntimeError.
                 is_passed_on = type(error) is StopIteration and other.__cause__ is error
                 if other is not error and not is_passed_on:
                     _log.exception("middleware %s failed after the task had ended", _name(middleware))
             except BaseException as other:
-                # TimeIsUp and the end of a coroutine come from outside, and the worker must see them.
+                # TimeIsUp and the cancellation of a coroutine come from outside, and the worker must see them.
                 if other is not error:
                     raise
             finally:

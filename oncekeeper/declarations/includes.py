@@ -102,7 +102,7 @@ def python_files(directory: Path) -> Iterator[Path]:
             if os.path.islink(path := os.path.join(folder, name)):
                 target = os.path.realpath(path)
                 if any(os.path.commonpath([target, each]) in (target, each) for each in seen):
-                    # One of the two has the other in it, and we would see the same files again.
+                    # The target contains a folder that we have seen, or is inside one. Its files would repeat.
                     folders.remove(name)
                 else:
                     seen.append(target)

@@ -1,9 +1,9 @@
 """Encrypts with AES-256-GCM. See oncekeeper/encryption/keyring.py for what a sealed text is.
 
-A key of the ring never encrypts a text itself. Each process draws a salt, and derives a key of its own from both
-(HKDF, RFC 5869). Each text gets a random nonce of 96 bits. With one key, 2^32 such nonces are safe (NIST SP
-800-38D, 8.3). A process takes a new salt long before. So a key of the ring never wears out, however many tasks
-there are. As nonces are random, neither a fork nor a copied machine makes one return.
+A key of the ring never encrypts a text itself. Each process draws a salt, and derives its own key from the ring's
+key and the salt (HKDF, RFC 5869). Each text gets a random nonce of 96 bits. With one key, 2^32 such nonces are safe
+(NIST SP 800-38D, 8.3). A process takes a new salt long before it reaches that number. So a key of the ring stays
+safe, however many tasks there are. Nonces are random, so neither a fork nor a copied machine repeats a nonce.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 _log = logging.getLogger("oncekeeper.log")
 
 LOOK_S = {"file": 1.0, "env": inf, "command": 60.0}
-"""How often the source is read again. Keys can so be changed while the cluster runs. A process cannot get another
-environment, so there it needs a restart."""
+"""How often the source is read again. This lets people change keys while the cluster runs. The environment of a
+process cannot change, so keys from "env" need a restart."""
 MISSING_LOOK_S = {"file": 0.2, "env": inf, "command": 5.0}
 """The same while a key is missing."""
 STALE_S = {"file": 2.0, "env": inf, "command": 3600.0}
-"""A program that has not looked for so long waits until it has read the source again. Otherwise its next task could
-be encrypted with a key that was deleted long ago, and nobody could read it. Commands are slow, so they run seldom
-for this."""
+"""If the keys are older than this, the program reads the source again before it uses them. Otherwise its next task
+could be encrypted with a key that was deleted long ago, and nobody could read it. Commands are slow, so their limit
+is much higher."""
 STALE_WAIT_S = 5.0
-TEXTS_MAX = 1 << 24  # that one derived key encrypts
+TEXTS_MAX = 1 << 24  # the most texts that one derived key encrypts
 READERS_MAX = 4096  # derived keys that are remembered, for reading
 _SALT_BYTES, _NONCE_BYTES = 16, 12
 _READER_BYTES = 24  # MAGIC, the key's id and the salt
@@ -67,8 +67,8 @@ class _Writer(NamedTuple):
 
 
 class AesGcmRing:
-    """A KeyRing (oncekeeper/encryption/keyring.py) that follows its source. Raises LogUnusable if it cannot be
-    read at first. Later the former keys stay, and the log says why."""
+    """A KeyRing (oncekeeper/encryption/keyring.py) that reads its source again from time to time. Raises
+    LogUnusable if the first read fails. If a later read fails, the ring keeps its keys and logs the reason."""
 
     def __init__(self, source: Source, clock_s: Callable[[], float] = time.monotonic) -> None:
         self.source = source
@@ -97,7 +97,7 @@ class AesGcmRing:
         key_id, key = next(iter(self._keys.items()))
         if key_id == PLAIN:
             return NO_KEYS.seal(parts)
-        # Threads may count at the same time and so lose some. TEXTS_MAX is far enough below the limit.
+        # Without a lock, threads may miss some texts in this count. TEXTS_MAX is far enough below the limit.
         self._left -= len(parts)
         writer = self._writer
         if writer is None or self._left < 0 or writer.key_id != key_id:
@@ -167,7 +167,7 @@ class AesGcmRing:
     def _read_again(self) -> None:
         try:
             keys, trouble = self.source.read(), ""
-            if list(keys.items()) != list(self._keys.items()):  # not the dicts: their order matters
+            if list(keys.items()) != list(self._keys.items()):  # lists, because the order matters
                 self._keys, self._readers = keys, {}
         except LogUnusable as error:
             trouble = f"{error}. The keys are still in memory: restart nothing before this is mended"

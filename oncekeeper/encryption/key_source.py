@@ -18,7 +18,7 @@ from oncekeeper.text.text_files import text_of
 KEY_BYTES = 32
 COMMAND_S = 30.0
 PLAIN = "plain"
-"""Stands in the place of the first key if nothing new is to be encrypted."""
+"""Written in place of the first key, to stop encrypting new texts."""
 LOST = "lost "
 """Begins a line with the id of a key that nobody has any more. Tasks that need it become dead letters."""
 FORMAT = 1
@@ -114,5 +114,6 @@ def ring_text(keys: Mapping[str, bytes]) -> str:
 
 
 def id_of_key(key: bytes) -> str:
-    """Returns the name by which people and sealed texts call a key. The key cannot be computed from it."""
+    """Returns the id of a key, which is shown to people and stored in sealed texts. The key cannot be computed from
+    it."""
     return hashlib.blake2b(key, digest_size=4, person=b"oncekeeper-keyid").hexdigest()

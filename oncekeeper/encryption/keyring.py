@@ -52,7 +52,7 @@ class KeyRing(Protocol):
         ...
 
     def open(self, text: bytes) -> bytes:
-        """Returns both parts, one after the other; a text that is not sealed as it is.
+        """Returns both parts, joined. A text that is not sealed is returned unchanged.
 
         Raises KeyMissing, and InvalidTask if the text was changed."""
         ...
@@ -85,7 +85,7 @@ def is_sealed(text: bytes) -> bool:
 
 
 def check_format(sealed: bytes) -> None:
-    """Raises KeyMissing if a newer release has sealed this text, so that its task waits for such a node."""
+    """Raises KeyMissing if a newer release has sealed this text, so that its task waits for a newer node."""
     if why := too_new(int(sealed[3:4]), int(MAGIC[3:])):
         raise KeyMissing(f"this was encrypted in another way: {why}")
 

@@ -8,8 +8,8 @@ effect.
 into the file.
 
 SQLite stands for the shop's database. In WAL mode with synchronous=NORMAL a commit survives the death of
-any process, at any moment, which is what the demo inflicts. It does not survive a power cut: the last
-commits before it may then be missing. Where money is at stake set SHOP_SYNCHRONOUS=FULL, which waits for
+any process, at any moment, and the demo only kills processes. It does not survive a power cut: the last
+commits before it may then be missing. For real money, set SHOP_SYNCHRONOUS=FULL, which waits for
 the disk at each commit (on a disk that takes 2.5 ms for that: 400 charges a second instead of thousands).
 """
 
@@ -33,7 +33,7 @@ SYNCHRONOUS = os.environ.get("SHOP_SYNCHRONOUS", "NORMAL")
 app = App("shop")
 
 money = MetaData()
-# No unique constraint: should an order be charged twice, both rows are to be seen.
+# No unique constraint: if an order were charged twice, we want to see both rows.
 effects = Table(
     "effects",
     money,
@@ -44,8 +44,7 @@ effects = Table(
 )
 
 engine = create_engine(f"sqlite:///{HOME / 'money.db'}", connect_args={"timeout": 30})
-# SQLite has one writer. The threads of a process take turns here, and not by SQLite's sleeping and trying
-# again.
+# SQLite has one writer. The threads of a process wait for this lock. Otherwise SQLite would sleep and try again.
 one_writer = threading.Lock()
 
 

@@ -1,8 +1,8 @@
 """Places in a handler where a demonstration may stop a worker process, in order to kill it there.
 
-Whoever wants that puts a file into ``HOME/traps``. The first to come by removes it, so that a second
-attempt passes, writes its pid to ``HOME/caught``, and waits to be killed. Without such a file this is one
-failing system call.
+The demonstration sets a trap by putting a file into ``HOME/traps``. The first worker that reaches the place removes
+the file, so that a second attempt passes. The worker then writes its pid to ``HOME/caught``, and waits to be
+killed. Without a trap, a place costs only one failing system call.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def set_trap(home: Path, place: str) -> None:
 
 
 def caught(home: Path) -> dict[str, int]:
-    """The places where a process waits to be killed, with its pid. Each is told once."""
+    """Returns the places where a process waits to be killed, with its pid. Each place is returned only once."""
     found: dict[str, int] = {}
     for path in sorted((home / "caught").glob("[!.]*")):
         found[path.name] = int(path.read_text())

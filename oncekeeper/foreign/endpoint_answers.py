@@ -2,8 +2,8 @@
 
 Only the endpoint's own code knows whether a task took effect. gunicorn answers 500 when it ends a worker in the
 middle of a request, and Cloudflare answers 409 when it cannot find the endpoint. The sure way to tell them apart
-is a header that only the endpoint's code sets. Endpoints need not set it, so without it the answer is judged by
-its looks.
+is a header that only the endpoint's code sets. Endpoints need not set it, so without the header this module looks
+for signs of a server's or proxy's error page.
 """
 
 from __future__ import annotations

@@ -69,8 +69,8 @@ def may_open_log() -> bool:
 def none_meanwhile() -> threading.RLock:
     """Returns a lock; while a thread holds it, the program does not fork.
 
-    Hold it to import modules. Python locks each module during its import. If another thread forked meanwhile, the
-    child would inherit a locked module and wait for it for ever.
+    Hold it while importing modules. Python locks each module during its import. If another thread forked meanwhile,
+    the child would inherit a locked module and wait for it for ever.
     """
     return _process.lock
 

@@ -1,7 +1,7 @@
 """Descriptors that stand for a process (pidfd_open(2)). Unlike a pid, they never mean another process.
 
-A Python that was built with the headers of an old Linux, such as that of conda-forge, lacks the functions for them,
-also on a kernel that has them. Then the system calls are made by their numbers.
+A Python that was built with the headers of an old Linux, such as that of conda-forge, lacks the pidfd functions,
+even if the kernel has the system calls. This module then makes the calls by their numbers.
 """
 
 from __future__ import annotations

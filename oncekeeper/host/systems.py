@@ -51,7 +51,7 @@ def boot_ns() -> int:
 def boot_id() -> str:
     """Returns a text that is different after each start of the machine.
 
-    If the system does not tell, it begins with UNKNOWN_BOOT, and no other process gets the same."""
+    If the system has no such id, the text begins with UNKNOWN_BOOT, and is different in each process."""
     if IS_LINUX:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return file.read().strip()
@@ -172,7 +172,8 @@ def hide_from_forks(pages: mmap.mmap) -> None:
 
 
 def signal_at_end_of(parent: int, number: int) -> None:
-    """Lets this process get a signal when its parent ends. The caller must check that it has not ended before."""
+    """Lets this process get a signal when its parent ends. The caller must then check that the parent is still
+    alive."""
     import ctypes
     import threading
 

@@ -38,7 +38,7 @@ BODY_BYTES_MAX = 16 << 20
 SMALL_BODY_BYTES = 256 << 10
 """Every log and every release takes bodies up to this size."""
 OPTIONS_BYTES_MAX = 1 << 20
-"""Of all fields of a new message except its body."""
+"""The largest total size of all fields of a new message, except its body."""
 SUBMITTED_BY_CHARS_MAX = 1000
 KEY_TEXT_BYTES_MAX = 512
 TTR_MS_MAX = 7 * 24 * 3600 * 1000
@@ -48,7 +48,8 @@ MESSAGE_VERSION = 2
 THENS = ("run", "enqueue")
 """What happens when a delayed task is due: it runs at once, or it goes to the end of its queue."""
 ENQUEUED = "enqueued"
-"""Stands in ``then`` of a task that was delayed and now waits in its queue. Nodes write it; submitters cannot."""
+"""The value of ``then`` for a task that was delayed and now waits in its queue. Nodes write it; submitters
+cannot."""
 IF_FAILS = ("wait", "cancel", "run")
 """What happens with a task if one of the tasks before it died or was cancelled."""
 AFTER_MAX = 1000
@@ -61,7 +62,7 @@ _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 TRACESTATE_CHARS_MAX = 512  # as much as W3C asks everybody to pass on
 _TRACESTATE = re.compile(f"[ -~]{{1,{TRACESTATE_CHARS_MAX}}}")
 _STATE_FOLLOWS = "\ttracestate="
-"""A message has its ``tracestate`` at the end of ``submitted_by``. Release 0.1.0 would refuse a field of its own,
+"""A message has its ``tracestate`` at the end of ``submitted_by``. Release 0.1.0 would refuse a separate field,
 but it keeps this text, also when it writes the task again."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -82,7 +83,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     traceparent: str = ""
     submitted_ms: int = 0  # epoch
     submitted_by: str = ""  # "host:pid program", for people
-    after: Ids = Ids()  # the tasks before these: they start when all of them are executed
+    after: Ids = Ids()  # these tasks start when all tasks in ``after`` are executed
     if_fails: str = ""  # one of IF_FAILS; "" means "wait"
     tracestate: str = ""
 
@@ -113,7 +114,7 @@ class TaskBatch(Header, frozen=True, kw_only=True):
         )
 
     def without_bodies(self) -> TaskBatch:
-        """Returns the same tasks with empty bodies, for those who keep only ids and options."""
+        """Returns the same tasks with empty bodies, for callers that keep only ids and options."""
         return msgspec.structs.replace(self, bodies=(b"{}",) * len(self.bodies))
 
     def picked(self, positions: Sequence[int]) -> TaskBatch:
@@ -341,7 +342,7 @@ def validate_message(
 
 def check_options_size(raw: bytes | msgspec.Raw) -> None:
     """Raises InvalidTask if a new message is too large without its body. Call it before ``validate_message``,
-    which needs twenty times the bytes of a long ``after``."""
+    which needs memory of twenty times the size of a long ``after``."""
     if len(raw) <= OPTIONS_BYTES_MAX:
         return
     try:
@@ -403,7 +404,7 @@ def check_tracestate(tracestate: str) -> None:
 
 
 def _split_state(submitted_by: str | None) -> tuple[str, str]:
-    """Returns who submitted the task, and its ``tracestate``. A wrong one stays a part of the text."""
+    """Returns who submitted the task, and its ``tracestate``. An invalid tracestate stays in the first text."""
     by, found, state = (submitted_by or "").rpartition(_STATE_FOLLOWS)
     return (by, state) if found and _TRACESTATE.fullmatch(state) else (submitted_by or "", "")
 
@@ -427,7 +428,7 @@ def _parse_after(texts: list[str] | msgspec.UnsetType | None) -> Ids:
 
 
 def check_number_after(after: Ids) -> Ids:
-    """Returns the same ids. Raises InvalidTask if they are too many to stand in a message."""
+    """Returns the same ids. Raises InvalidTask if they are too many for a message."""
     parts = len(after.runs) + len(after.keys)
     if parts > AFTER_MAX:
         rule = f"must have at most {AFTER_MAX} ids, not {parts}; any number of neighbours counts as one"
@@ -670,8 +671,9 @@ def decode_single(raw: bytes) -> TaskBatch | None:
 
 
 def decode_row(raw: bytes) -> tuple[TaskBatch, dict[int, str]]:
-    """Like ``decode_batch``, but a body that cannot be decoded does not take the others along, if its braces
-    match. Returns also what is wrong with such bodies, by position. Clients of release 0.1.0 store them."""
+    """Like ``decode_batch``, but one undecodable body does not make the others unreadable, as long as its braces
+    match. Also returns what is wrong with each such body, by position. Clients of release 0.1.0 can store such
+    bodies."""
     try:
         return decode_batch(raw), {}
     except InvalidTask as error:

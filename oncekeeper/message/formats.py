@@ -1,4 +1,4 @@
-"""Refuses stored things whose format is newer than this release. What has no number has format 1."""
+"""Refuses stored data whose format is newer than this release. Data without a format number has format 1."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ if TYPE_CHECKING:
     import sqlalchemy as sa
 
 FORMATS_TABLE = "oncekeeper_formats"
-"""Has the columns ``name`` and ``format``, and stands in the schema of the tables that it names. Nodes may lack the
-right to create tables in a user's database. So only a release that changes one of our tables there will make it."""
+"""This table has the columns ``name`` and ``format``, and is in the schema of the tables that it names. Nodes may
+lack the right to create tables in a user's database. So this table is created only by a release that changes one of
+our tables there."""
 FORMAT_LINE = re.compile(r"format ([0-9]{1,4})")
 """From format 2 on, small files of text begin with this line. Format 1 lacks it, because release 0.1.0 reads
 these files, too, and would not understand it."""

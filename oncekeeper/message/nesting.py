@@ -15,7 +15,7 @@ DEPTH_MAX = 500
 """The most objects and arrays inside of each other. The body itself is the first."""
 DEPTH_RULE = f"is nested more than {DEPTH_MAX} levels deep: make it flatter, or pass a reference instead"
 
-_PIECE_BYTES = 1 << 16  # no other thread runs during one piece, and a node's event loop is such a thread
+_PIECE_BYTES = 1 << 16  # small, because other threads, such as a node's event loop, wait during each piece
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes: 1 and -1
 _OTHERS = bytes(set(range(256)) - set(b'[{]}"'))
 _QUOTE_OR_BRACE = re.compile(rb'["{}]')

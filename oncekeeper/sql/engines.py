@@ -91,7 +91,8 @@ def commits_at_once(connection: Any) -> bool:
 
 
 def place_of(url: sa.URL) -> str | None:
-    """Returns which database this is, in one form for all drivers; None if the URL does not tell."""
+    """Returns a text that identifies the database, and is the same for all drivers; None if the URL does not
+    tell."""
     if url.get_backend_name() == "sqlite":
         path = url.database or ""
         return None if path in ("", ":memory:") or path.startswith("file:") else os.path.realpath(path)

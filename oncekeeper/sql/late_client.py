@@ -24,7 +24,7 @@ LOOK_S = 0.05  # between two questions
 
 
 class LateClient:
-    """The client of a task that the cluster may not know yet, because its row has not been moved.
+    """The client of a task that the cluster may not know yet, because its row is still in the outbox.
 
     ``refusal``: as ``DatabaseOutbox.refusal``. ``has_key``: whether another task may have the same key. The
     cluster's answers are about that other task then, because it has the same id."""
@@ -60,8 +60,9 @@ class LateClient:
         return self._when_moved(lambda: self._client().reschedule(task_id, delay=delay, due=due))
 
     def _when_moved(self, ask: Callable[[], T]) -> T:
-        """A task with a key is looked for in the table first. Otherwise a cancel could hit the other task."""
-        self._client()  # the cluster in memory takes the rows only now
+        """Calls ``ask`` when the row has left the outbox. With a key, always waits for the row first: otherwise a
+        cancel could hit another task with the same key."""
+        self._client()  # the test kit's cluster in memory moves the rows during this call
         if not self._has_key:
             with suppress(UnknownTask):
                 return ask()

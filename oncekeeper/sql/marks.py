@@ -14,8 +14,9 @@ key, so a task can have only one. There are four cases:
 If the check finds no mark, it tries to insert one, and rolls back. The insert waits if the server has not yet
 finished the dead worker's transaction. Without this the check could answer False, and the transaction commit later.
 
-The running task learns of each case, because what its handler has submitted must exist exactly if the effect does
-(oncekeeper/submits/owned.py). If the application has an outbox, the same transaction has these tasks as its rows.
+We report each case to the running task, because the handler's submits must exist if and only if the effect does
+(oncekeeper/submits/owned.py). If the application has an outbox, we insert these submits into it in the same
+transaction.
 """
 
 from __future__ import annotations
@@ -164,8 +165,8 @@ class SqlMarks:
         return _Recording(self, task)
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
-        """Returns whether the task has a mark; None if the database does not answer, or if the mark is of a partial
-        effect."""
+        """Returns whether the task has a mark; None if the database does not answer, or if the mark says that the
+        effect is partial."""
         try:
             answer = asyncio.run(self._ask_async(task)) if self.is_async else self._ask(self._plain, task)
             return Found(self._result(**arguments)) if answer and self._result is not None else answer
@@ -404,7 +405,7 @@ class SqlMarks:
             return
         if (holder := recording.lock_holder) is not None and holder is not lent and _in_transaction(holder):
             if word in _READS:
-                # the handler writes on another connection and only reads here; a lock would wait for itself
+                # the handler writes on another connection and only reads here; with a lock it would wait for itself
                 return
             raise SecondTransaction(
                 f"task {recording.task.id_text}: the handler writes on two connections at a time; the second would "

@@ -49,22 +49,24 @@ T = TypeVar("T")
 
 TABLE = "oncekeeper_outbox"
 ROWS = 2_000  # moved in one transaction
-BODIES_BYTES = 8 << 20  # moved in one transaction, too, but for the last row
+BODIES_BYTES = 8 << 20  # the most in one transaction, not counting its last row
 LOOK_S = 0.05
-"""Between two looks for new rows. PostgreSQL's NOTIFY would be quicker. But it holds one lock for the whole server
-until the commit, so all transactions that submit tasks would commit one after the other."""
+"""The pause between two queries for new rows. PostgreSQL's NOTIFY would be quicker. But it holds one lock for the
+whole server until the commit, so all transactions that submit tasks would commit one after the other."""
 AGAIN_S = 1.0  # after an error
 SILENT_S = 120.0
-"""PostgreSQL ends the transaction of a worker that is suspended for so long. It would keep its rows from the other
-workers, and hold up VACUUM in the whole database. A worker that only waits for the task log gives up earlier."""
+"""PostgreSQL ends the transaction of a worker that is suspended for so long. Otherwise that transaction would keep
+its rows locked against the other workers, and hold up VACUUM in the whole database. A worker that only waits for
+the task log gives up earlier."""
 OLD_SIZE_REFUSAL = " bytes, the most is 262144: pass a reference instead"
-"""Workers of release 0.1.0 refuse large rows with these words, also during an upgrade. Ours move them."""
+"""Workers of release 0.1.0 refuse large rows with these words, also during an upgrade. This release moves such rows
+anyway."""
 WHICH = {
     # No two servers start in the same microsecond, and every user may ask this.
     "postgresql": "SELECT CAST(pg_postmaster_start_time() AS text), CAST(current_database() AS text)",
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
 }
-"""How to ask a database which it is."""
+"""For each dialect, a query whose answer identifies the database."""
 
 _log = logging.getLogger("oncekeeper.outbox")
 
@@ -80,7 +82,7 @@ class DatabaseOutbox:
         self._handlers = {} if handlers is None else handlers
         engine = inner(opened(database))
         check_dialect(engine, "submit_in")
-        # Our own transactions need a level of their own. With AUTOCOMMIT a row would be lost if the task cannot be
+        # Our transactions need their own isolation level. With AUTOCOMMIT a row would be lost if the task cannot be
         # stored.
         is_postgres = engine.dialect.name == "postgresql"
         self._level = "READ COMMITTED" if is_postgres else "SERIALIZABLE"
@@ -136,7 +138,7 @@ class DatabaseOutbox:
         submitted_ms: int = 0,
         tracestate: str = "",
     ) -> None:
-        """Inserts the task in the caller's transaction. Raises InvalidTask if that is none."""
+        """Inserts the task in the caller's transaction. Raises InvalidTask if no transaction has begun."""
         values = self._values(entry, after, if_fails, submitted_ms, tracestate)
         if "\0" in values["task_key"]:
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
@@ -177,7 +179,8 @@ class DatabaseOutbox:
         submitted = [
             each
             for each in submits
-            if each.client is ours or each.client.cluster_id == ours.cluster_id != ""  # another application's
+            # The client of another application may lead to our cluster, too.
+            if each.client is ours or each.client.cluster_id == ours.cluster_id != ""
             if all(batch.keys for batch in each.batches) or each.note is None
         ]
         engine = connection.engine
@@ -226,7 +229,7 @@ class DatabaseOutbox:
         return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate)
 
     def _check(self, connection: sa.Connection) -> None:
-        """Raises InvalidTask if a row on this connection would exist in any case, or where no node looks."""
+        """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads."""
         if is_autocommit(connection) or commits_at_once(connection.connection.driver_connection):
             raise _no_transaction("it is in AUTOCOMMIT mode")
         there, ours = place_of(connection.engine.url), self._place
@@ -241,13 +244,14 @@ class DatabaseOutbox:
             self._also_ours.add(there)
 
     def _is_ours(self, connection: sa.Connection) -> bool:
-        """Asks both databases which they are. One database can have many addresses, for example PgBouncer's."""
+        """Whether the connection leads to the outbox's database. One database can have many addresses, for example
+        PgBouncer's."""
         if connection.dialect.name != self._engine.dialect.name:
             return False
         which = WHICH[connection.dialect.name]
         apart = self._apart()
         try:
-            # Ask ours first: if that fails, the caller's transaction is as it was.
+            # Ask the outbox's database first: if that fails, the caller's transaction is untouched.
             with apart.connect() as other:
                 ours = other.exec_driver_sql(which).one()
             return bool(connection.exec_driver_sql(which).one() == ours)
@@ -288,7 +292,8 @@ class DatabaseOutbox:
         return len(rows)
 
     def _move_without_lock(self, client: Client) -> int:
-        """SQLite has one lock for all writers. The application needs it while the cluster stores the tasks."""
+        """Moves rows without holding SQLite's only write lock while the tasks are stored, because the application
+        needs that lock."""
         with _alone(self._place) as is_alone:
             if not is_alone:
                 return 0
@@ -357,7 +362,7 @@ class DatabaseOutbox:
         found = []
         for (app, is_refused), some in alike.items():
             first, is_ours = some[0], app == self._app
-            if is_ours or not is_refused:  # the cluster that has refused a row tells of it
+            if is_ours or not is_refused:  # another application's cluster reports its own refused rows
                 why = first_line(f"{first.handler}: {first.refused}") if is_refused else ""
                 name = f"{first.number} {zlib.crc32(first.task_key.encode())}"
                 found.append(OutboxRows(app, len(some), name, is_ours, why))
@@ -388,14 +393,14 @@ class DatabaseOutbox:
                 return connection.execute(query).all()
 
         if self._engine.dialect.is_async:
-            with ThreadPoolExecutor(1) as thread:  # this one may have an event loop already
+            with ThreadPoolExecutor(1) as thread:  # the calling thread may have an event loop already
                 return thread.submit(lambda: asyncio.run(greenlet_spawn(apart))).result()
         return apart() if is_apart else rows_of(self._engine)
 
 
 @contextmanager
 def _alone(path: str | None) -> Iterator[bool]:
-    """Returns whether no other process moves rows of this SQLite file now. It would store the same tasks again."""
+    """Yields False if another process is moving rows of this SQLite file. Both would store the same tasks."""
     if path is None:
         yield True
         return

@@ -14,12 +14,12 @@ TEXT_MAX = 300
 
 
 class OutboxRows(msgspec.Struct, frozen=True):
-    """Rows that wait for the same."""
+    """The rows of one application that are all waiting, or all refused."""
 
     app: str
     count: int
     first: str
-    """Tells the oldest of these rows from all others, also from later ones with the same number."""
+    """Identifies the oldest of these rows, even if a later row gets the same number."""
     is_ours: bool
     refused: str = ""
     """Why the cluster did not take the oldest one; "" if these rows were not refused."""
@@ -38,5 +38,6 @@ class OutboxLook(msgspec.Struct, frozen=True):
 
 
 def first_line(text: str) -> str:
-    """The further lines of a database's error have the statement, with the arguments of tasks."""
+    """Returns the first line of a database's error. The other lines have the statement, with the arguments of
+    tasks."""
     return cut(text.strip().partition("\n")[0], TEXT_MAX)

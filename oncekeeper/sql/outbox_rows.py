@@ -1,8 +1,8 @@
-"""How a task stands in a row of the outbox (oncekeeper/sql/outbox.py), and how such rows are stored in the task
+"""How a task is written as a row of the outbox (oncekeeper/sql/outbox.py), and how such rows are stored in the task
 log.
 
-Anybody who may write to the table can put anything into a row. So each row is checked, and a wrong one is refused
-alone.
+Anybody who may write to the table can put anything into a row. So each row is checked, and a wrong row is refused
+without affecting the others.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class _Columns(msgspec.Struct):
 
 
 class _Shared(msgspec.Struct, frozen=True):
-    """What the tasks have in common that the cluster stores in one call: arguments of ``Client.store``."""
+    """The options that all tasks in one call of ``Client.store`` share."""
 
     handler: str
     queue: str

@@ -1,6 +1,6 @@
 """Tells the running task which transactions its handler has open on the engine of ``checks.sql``, and how they end.
 
-A submit is a part of the transactions that are open where it is made. They may drop it
+A submit belongs to the transactions that are open where it is made. Their end decides whether it is dropped
 (oncekeeper/submits/owned.py):
 
     how the transaction ends                                        its submits
@@ -10,12 +10,12 @@ A submit is a part of the transactions that are open where it is made. They may 
     a rollback to a savepoint                                       are dropped, if they were made after it
     its connection is lost                                          are dropped
     ``close()``, after it has written or failed                     are dropped
-    ``close()``, after it has only read                             stay: so a handler reads rows and submits
+    ``close()``, after it has only read                             stay: a handler may read rows, then submit
     a rollback of a Session that has only read since the effect     stay: it reads by itself after its commit
 
-A Session begins its transaction and its savepoints in the database only when it first needs them. So each of its
-transactions counts for itself, beside that of its connection. A Session may also join the transaction of a
-connection, which goes on when the Session is closed.
+A Session begins its transaction and its savepoints in the database only when it first needs them. So we track the
+Session's transactions separately from its connection's. A Session may also join the transaction of a connection,
+which goes on when the Session is closed.
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ class _Open(Transaction):
 
     def roll_back(self, savepoint: int | None = None) -> None:
         self.owned.roll_back(self, savepoint)
-        if self.owned.took_effect:  # otherwise the commit does it
-            with suppress(SubmitFailed, UnknownSubmit):  # then the next note does it
+        if self.owned.took_effect:  # otherwise the commit of the effect updates the notes
+            with suppress(SubmitFailed, UnknownSubmit):  # then the next write of a note updates them
                 update_notes(self.owned)
 
 
 class _OfConnection(_Open):
-    """Stands for one transaction after the other, as long as the pool has lent the connection out."""
+    """The current transaction of a connection. The object is reused until the connection returns to the pool."""
 
     def __init__(self, owned: OwnedTasks, lent: Any) -> None:
         super().__init__(owned)
@@ -113,7 +113,8 @@ class _OfSession(_Open):
         self.has_written = self.has_unflushed = True
 
     def takes_submit(self) -> bool:
-        if (session := self._session()) is not None and session.deleted:  # no event tells of this
+        # No event reports a deletion that is not flushed yet.
+        if (session := self._session()) is not None and session.deleted:
             self.note_change()
         return super().takes_submit()
 

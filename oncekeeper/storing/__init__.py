@@ -1,4 +1,4 @@
-"""The ways on which a client's tasks reach the log.
+"""The ways in which a client's tasks reach the log.
 
 threads, coroutines ─► committer ─┬─► log_handle ──────────────────────────► task log
                                   └─► writer_link ─► node/writer/ ─────────► task log

@@ -1,14 +1,16 @@
 """Stores the submits of one program, and lets those that come at the same time share a commit.
 
-A thread that finds the log free stores its submit at once. Otherwise it lines up, as coroutines always do, and a
-thread of this module stores the whole line. So no caller works for others, and an error that interrupts a caller,
-such as Ctrl-C, concerns only its own submit.
+A thread that finds the log free stores its submit at once. Otherwise it puts the submit into a waiting *line*, as
+coroutines always do, and a thread of this module stores the whole line. So no caller works for others, and an error
+that interrupts a caller, such as Ctrl-C, concerns only its own submit.
 
-If the program has company, the commit is left to the shared writer. If that does not store a submit, for whatever
-reason, the program stores it by itself. That is safe also if the writer has stored it: the ids are the same.
+If the program has *company* (other programs or threads submit at the same time), the shared writer commits for it.
+If the writer does not store a submit, for whatever reason, the program stores it by itself. That is safe also if
+the writer has stored it: the ids are the same.
 
-A signal handler or TimeIsUp may interrupt a caller wherever a function begins, or a built-in one has returned. So
-callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would stay locked.
+A signal handler or TimeIsUp may interrupt a caller at the start of any function, and after any call of a built-in
+function. So callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would
+stay locked.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ _BATCH_BYTES: Final = 400  # about what a batch needs beside its tasks
 _TASK_BYTES: Final = 64  # the same for a task beside its body
 BUSY_COMMITS: Final = 50
 """With a log on another machine, a program cannot tell whether it has company. It asks the shared writer if it has
-made so many commits in one second."""
+made this many commits in one second."""
 IDLE_S: Final = 2.0
 _LOOK_S: Final = 1.0  # a thread in the line looks this often whether it is in a forked child
 
@@ -93,7 +95,7 @@ class Committer:
         return waiting.outcome
 
     async def store_async(self, batches: Batches) -> Outcome:
-        """The same for a coroutine. If that is cancelled, the submit is still stored."""
+        """Like ``store``, for a coroutine. If the coroutine is cancelled, the submit is still stored."""
         import asyncio  # not at the top: programs without an event loop would wait for its import
 
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -109,7 +111,8 @@ class Committer:
                 self._writer.close()
 
     def close_in_child(self) -> None:
-        """Otherwise a child could take an answer that is meant for its parent, or cause a second one."""
+        """Closes the socket to the writer. Otherwise the child could take its parent's answer, or cause a second
+        answer."""
         if self._writer is not None:
             self._writer.close()
 
@@ -127,7 +130,8 @@ class Committer:
             self._finishes_at_exit = True
         thread = threading.Thread(target=self._serve_line, name="oncekeeper-submits", daemon=True)
         try:
-            Context().run(thread.start)  # it is no part of the handler or request that needs it first
+            # The thread must not inherit the context of the handler or request that starts it.
+            Context().run(thread.start)
         except RuntimeError:  # the interpreter is shutting down, or may have no more threads
             self._store_line()
 
@@ -197,7 +201,8 @@ def _size_of(batches: Batches) -> int:
 
 
 def _finish(reference: weakref.ref[Committer]) -> None:
-    """Stores the rest of the line when the program ends. It has the submits of coroutines that were cancelled."""
+    """Stores the rest of the line when the program ends. The line may still have submits of cancelled
+    coroutines."""
     committer = reference()
     if (
         committer is not None
@@ -225,7 +230,7 @@ def after_answer(
 def _after_unknown(outcome: Outcome) -> Outcome:
     """Returns what became of a submit that the shared writer may have stored, and that was then tried again."""
     if isinstance(outcome, KeyConflict | UnknownAppend):
-        return outcome  # a conflict stands, so the writer cannot have stored the submit either
+        return outcome  # a conflict is permanent, so the writer cannot have stored the submit either
     if isinstance(outcome, Exception):
         return UnknownAppend(f"the shared writer could not confirm them, and then: {outcome}")
     return None if outcome else outcome  # the tasks that were known may be the writer's copies

@@ -1,4 +1,4 @@
-"""The task log as one client has it open."""
+"""One client's access to the task log."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class LogHandle:
 
     @property
     def has_met_others(self) -> bool:
-        """Whether the last append has waited for another program's append. Only a file tells that."""
+        """Whether the last append has waited for another program's append. Only the embedded log knows that."""
         return getattr(self._log, "has_met_others", False)
 
     def use(self, act: Callable[[TaskLog], T]) -> T:
@@ -85,7 +85,7 @@ class LogHandle:
                     )
                 return self.use(lambda log: store_together(log, submits))
         except (LogUnusable, SubmitFailed) as error:
-            return [error, *(copy(error) for _ in submits[1:])], set()  # callers write into their errors
+            return [error, *(copy(error) for _ in submits[1:])], set()  # copies: callers change their errors
 
     def wake(self, partitions: Collection[int] = ()) -> None:
         """Tells the nodes of this machine of new tasks in these partitions (in any, if none are named)."""

@@ -5,7 +5,7 @@ can listen there. Such a socket has no permissions. Instead each side asks the k
 
     writer:   GREETING, once, when it is ready
     program:  a request: a list of submits
-    writer:   an ``WriterAnswer``, after the log has synced them
+    writer:   a ``WriterAnswer``, after the log has synced them
 
 Each message is one packet. A program has at most one request without an answer.
 """
@@ -28,7 +28,7 @@ from oncekeeper.message.envelope import TaskBatch
 GREETING: Final = b"oncekeeper writer 1"
 """Has the version of this protocol. A program that expects another one writes to the log by itself."""
 PACKET_BYTES_MAX: Final = 96 << 10
-"""Of a request. It is well below the default size of a socket's buffer."""
+"""The largest request. It is well below the default size of a socket's buffer."""
 
 NOT_STORED: Final = -1
 """In an answer: nothing of this submit was stored. The program tries by itself, and so gets the exact error."""
@@ -59,7 +59,7 @@ def new_socket() -> socket.socket:
 
 
 def address_of(directory: Path, cluster_id: str) -> str:
-    """Returns the socket's name. A copy of the directory has another one, because it has another log. Raises
+    """Returns the socket's name. A copy of the directory gets another name, because it has another log. Raises
     OSError."""
     found = directory.stat()
     names = f"{cluster_id} {found.st_dev} {found.st_ino} ".encode() + os.fsencode(directory.resolve())

@@ -73,7 +73,8 @@ def read_json(path: Path) -> Any:
 
 
 def _without_contradiction(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Otherwise a field that a person adds at the top would have no effect, because the last one counts."""
+    """Refuses a field that has two different values. JSON keeps the last value, so a field that a person adds at
+    the top would silently have no effect."""
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found and found[name] != value:
