@@ -61,7 +61,7 @@ def when_executed(key: int, may_have_run: bool) -> int:
 
 
 def has_no_time(due_ms: int) -> bool:
-    """Whether the tasks wait for no time, but for their queue to be resumed or for other tasks."""
+    """Whether the tasks wait for their queue to be resumed or for other tasks, instead of for a time."""
     return due_ms >= WHEN_RESUMED_MS
 
 
@@ -124,7 +124,7 @@ class DelayReads(Protocol):
         """Returns the tasks of these rows that still wait for the same time. A row may come back in several parts.
         Tasks that were dropped or moved in the meantime are left out.
 
-        With ``bytes_max`` it ends after the row that makes the answer so large: see ``fetch_page``."""
+        With ``bytes_max``, stops after the row with which the answer reaches that size: see ``fetch_page``."""
         ...
 
     def find(self, task_id: TaskId) -> list[Delayed]:
@@ -144,7 +144,7 @@ class DelayReads(Protocol):
         ...
 
     def paused_counts(self) -> dict[int, int]:
-        """Returns how many of these tasks wait until their queue is resumed."""
+        """Like ``counts``, but only for tasks without a due time (``has_no_time``). Empty on Kafka."""
         ...
 
 
@@ -219,7 +219,7 @@ def fetch_page(store: DelayReads, rows: Sequence[Delayed]) -> tuple[FetchedRows,
 
 
 def fetch_heads(store: DelayReads, rows: Sequence[Delayed]) -> FetchedRows:
-    """Does ``fetch`` in little memory, for those who need only ids and options: all bodies are empty."""
+    """Does ``fetch`` in little memory, for callers that need only ids and options: all bodies are empty."""
     heads: FetchedRows = []
     while rows:
         found, count = fetch_page(store, rows)

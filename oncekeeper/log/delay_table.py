@@ -1,8 +1,8 @@
-"""The table of delayed tasks, with its SQL statements. All logs use it; Kafka's has it in an index on each node.
+"""The table of delayed tasks, with its SQL statements. All logs use it. With Kafka it is in each node's index.
 
-A row stands for neighbouring tasks with the same due time: (place, count, partition, due time, way). Rows never
-overlap. The table is sorted by place, which is the order in which tasks arrive. The owner of a partition needs its
-rows in the order of their due times.
+A row stands for neighbouring tasks with the same due time: (place, count, partition, due time, way). The *way* is
+"run" or "enqueue". Rows never overlap. The table is sorted by place, which is the order in which tasks arrive. The
+owner of a partition needs its rows in the order of their due times.
 
 An index by due time over all rows would be too slow. The due times of new rows are spread over a year, so nearly
 each new row changes another page of the index, and a transaction must write each changed page. Therefore the index
@@ -241,7 +241,7 @@ def counts(ask: Ask) -> dict[int, int]:
 
 
 def paused_counts(ask: Ask) -> dict[int, int]:
-    """Returns how many of them wait until their queue is resumed."""
+    """Returns for each partition how many tasks wait for their queue to be resumed, or for other tasks."""
     return {~number: tasks for number, tasks in ask("SELECT * FROM delayed_counts WHERE partition < 0", ())}
 
 

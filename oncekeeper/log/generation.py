@@ -1,7 +1,7 @@
-"""What a task log knows of the ledger that works with it.
+"""The record that a task log keeps about the ledger that works with it.
 
-Log and ledger are two stores, and each can be lost or put back without the other. So the nodes keep a record
-in the log. node/session/generation.py says what they do with it.
+Log and ledger are two stores, and each can be lost or restored from a copy without the other. So the nodes keep a
+record in the log. node/session/generation.py says what they do with it.
 
 The record is JSON. A release ignores the fields that it does not know.
 """
@@ -22,8 +22,8 @@ FORMAT: Final = 1
 
 
 class Progress(NamedTuple):
-    """How far a ledger has come. All three numbers only grow, and a recovery makes the first one leap. So of two
-    ledgers, the one that compares lower is an older copy, or of a former generation."""
+    """How far a ledger has come. All three numbers only grow, and a recovery raises ``allocated`` by a large step.
+    So of two ledgers, the one that compares lower is an older copy, or of a former generation."""
 
     allocated: int = 0
     last_session: int = 0
@@ -36,20 +36,20 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """How many recoveries have begun on this log."""
     is_recovering: bool = False
     progress: Progress = Progress()
-    """The ledger has come at least so far."""
+    """The ledger has reached at least this progress."""
     ledger_version: int = 0
 
     horizon_ms: int = 0
-    """No task was claimed that was submitted or due at this time (epoch) or later."""
+    """Tasks that were submitted or due at this time (epoch) or later have never been claimed."""
     life: str = ""
     """The life of the log in which ``horizon_ms`` was written; "" if the nodes keep no horizon."""
     reach: Reach = Reach()
-    """Which of the tasks before the horizon may have started. It counts only in that life, too."""
+    """Which of the tasks before the horizon may have started. Like ``horizon_ms``, it is valid only in ``life``."""
 
     recovered_by: str = ""
     recovered_ms: int = 0
     recovery_entries: tuple[int, int] = (0, 0)
-    """The ledger's last entry before the latest recovery, and the last entry of it."""
+    """The ledger's last entry before the latest recovery, and the last entry of that recovery."""
 
     asked: int = 0
     """A command raises this number to find out whether nodes work with this log."""
@@ -61,7 +61,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
         return self.number, not self.is_recovering
 
     def merged(self, new: Generation) -> Generation:
-        """Returns the record after a write of ``new``. Nothing goes back, so a late write does no harm."""
+        """Returns the record after a write of ``new``. No value moves backwards, so a late write does no harm."""
         if new.stage < self.stage:
             return self
         has_recovered = self.is_recovering and not new.is_recovering
@@ -86,7 +86,7 @@ class GenerationLog(Protocol):
 
     @property
     def life(self) -> str:
-        """A text that changes whenever the log may have been put back; "" if the log cannot tell."""
+        """A text that changes whenever the log may have been restored from a copy; "" if the log cannot tell."""
         ...
 
     def generation(self) -> Generation | None:

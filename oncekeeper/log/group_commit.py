@@ -1,7 +1,7 @@
-"""Stores the submits of several callers with one commit, and tells each caller what became of its own.
+"""Stores the submits of several callers with one commit, and tells each caller the outcome of its submit.
 
 A commit costs about the same for one task as for fifty, so submits that arrive together share one. Each submit is
-still stored all or none, and gets the outcome that it would have got by itself, after those before it.
+still stored all or none, and gets the outcome that it would get if the submits were stored one by one, in order.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _store(log: TaskLog, keyed: KeyedLog | None, group: dict[int, Batches], done
 
 
 def _hits_all(error: Exception) -> bool:
-    """Whether the log itself has failed. Each submit would then wait for the same error again."""
+    """Whether the log itself has failed. Trying each submit alone would then only repeat the error."""
     is_of_log = isinstance(error, Unsent | UnknownAppend | LogUnusable)
     return is_of_log and not isinstance(error, TooLarge | KeyMissing)
 

@@ -12,7 +12,8 @@ from oncekeeper.errors import KeyConflict
 from oncekeeper.message.envelope import UNDECODABLE, TaskBatch
 from oncekeeper.text.cutting import cut_bytes
 
-_decode = msgspec.json.Decoder(float_hook=Decimal).decode  # floats would take two amounts of money for one
+# As floats, two different amounts of money could compare as equal.
+_decode = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch | None]) -> set[TaskId]:

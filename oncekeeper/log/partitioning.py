@@ -17,7 +17,7 @@ RUN_TASKS_MIN = 64
 """The least tasks in a row when a run of ids is spread. Smaller rows would cost more time than the other nodes
 save."""
 STAYS_A_SECOND = 24
-"""How often a second a busy handler's single tasks move on to the next partition, at least."""
+"""A busy handler's single tasks move on to the next partition at least this many times per second."""
 STAY_TASKS_MAX = 256
 LINES_MAX = 1024
 """For this many handlers a writer remembers how busy they are."""
@@ -62,7 +62,8 @@ class Turns:
 
     Single tasks take the partitions in turn. But those of a busy handler stay in one partition for a while: a
     commit then changes fewer pages, and the node that reads them finds neighbours, which it handles as one batch.
-    A stay is a small part of what came in the last second, so that a burst of long tasks still reaches all nodes.
+    One stay covers only a small part of the last second's tasks, so that a burst of long tasks still reaches all
+    nodes.
 
     ``moves_keys``: whether tasks with keys may stay, too. That needs a log with an index of keys.
     """
@@ -87,7 +88,8 @@ class Turns:
         return rows
 
     def _stay(self, batch: TaskBatch, second: int) -> int | None:
-        """Counts a single task. Returns the partition in which its handler stays; None if that is not busy."""
+        """Counts a single task. Returns the partition in which its handler stays; None if the handler is not
+        busy."""
         line = self._lines.get((batch.queue, batch.handler))
         if line is None:
             if len(self._lines) >= LINES_MAX:

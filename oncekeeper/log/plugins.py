@@ -52,15 +52,15 @@ class LogPlugin(Protocol):
     """How to check and open the logs of one scheme.
 
     A plugin whose log needs an index of delayed tasks also has a method ``delays(place)``, as in
-    oncekeeper/log/kafka/plugin.py. One whose log assigns no partitions, but is on another machine, has a method
-    ``news(place)``, which returns what tells nodes of new tasks (node/ports.py: LogNews), as in
+    oncekeeper/log/kafka/plugin.py. A plugin whose log assigns no partitions, but is on another machine, has a
+    method ``news(place)``, which returns what tells nodes of new tasks (node/ports.py: LogNews), as in
     oncekeeper/log/postgresql/plugin.py.
 
-    One whose log is on another machine also has a method ``nodes_at(place)``. It returns the addresses of the nodes
-    that take tasks from the log. It waits as long as the log needs to notice that a node was killed.
+    A plugin whose log is on another machine also has a method ``nodes_at(place)``. It returns the addresses of the
+    nodes that take tasks from the log. It waits as long as the log needs to notice that a node was killed.
 
     A plugin whose logs encrypt tasks with the keys of ``ring_of(place)`` has ``encrypts = True``. In a cluster with
-    encryption, others are refused.
+    encryption, other plugins are refused.
     """
 
     @property
@@ -78,8 +78,8 @@ class LogPlugin(Protocol):
         ...
 
     def group(self, place: LogAddress) -> Any:
-        """Returns the consumer group that assigns partitions to nodes (node/ports.py: GroupPart). None: the ledger
-        does."""
+        """Returns the consumer group that assigns partitions to nodes (node/ports.py: GroupPart). None: nodes
+        compute the owners from the ledger."""
         ...
 
 
@@ -108,7 +108,7 @@ def source_of(place: LogAddress) -> Source | None:
 
 
 def ring_of(place: LogAddress) -> KeyRing:
-    """Returns the key ring of a cluster. A process has only one of each source. Raises LogUnusable."""
+    """Returns the key ring of a cluster. A process has one ring for each source of keys. Raises LogUnusable."""
     if (source := source_of(place)) is None:
         return NO_KEYS
     from oncekeeper.encryption.aes_gcm import shared_ring  # slow to import

@@ -21,13 +21,13 @@ READ_ITEMS_MAX = 512
 thousands of them at once, it would not answer the other nodes for too long."""
 
 PAGE_BYTES = 8 << 20
-"""A page of parked or delayed tasks ends with the task that makes it so large, because all of it is in memory."""
+"""A page of parked or delayed tasks ends when it reaches this size, because the whole page is in memory."""
 
 LOADED_AT_ONCE = 16
 """How many parked tasks or results a node fetches by their ids at a time. Each of them may be large."""
 
 RESULTS_KEPT_MS = 35 * 24 * 3600 * 1000
-"""How long a log keeps the results of tasks, at least. So long the ledger also remembers keyed tasks."""
+"""How long a log keeps the results of tasks, at least. The ledger remembers keyed tasks equally long."""
 
 
 class Appended(msgspec.Struct, frozen=True):
@@ -107,14 +107,14 @@ class TaskResult(msgspec.Struct, frozen=True):
 
 
 class ReturnMark(TaskResult, frozen=True):
-    """Says that a task has submitted others. It is kept as a result is, under an id of its own."""
+    """Says that a task has submitted others. The log stores it like a result, under an id of its own."""
 
     replaces: Ids = Ids()
     """Results that are not needed any more."""
 
 
 class LogMissing(LogUnusable):
-    """The log's place was reached, and there is no log."""
+    """The directory or server can be reached, but has no log."""
 
 
 class Unsent(Exception):
@@ -148,8 +148,8 @@ class OnceLog(Protocol):
     """A log that can store tasks together with a mark, all or none. Kafka cannot."""
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
-        """Does ``append_new``, but raises no KeyConflict. Keeps ``mark`` as ``keep_results`` does, in place of the
-        results that it names.
+        """Does ``append_new``, but raises no KeyConflict. Stores ``mark`` like a result, and deletes the results in
+        ``mark.replaces``.
 
         Stores nothing, and returns None, if there is a mark with this id already that has another text."""
         ...
@@ -182,10 +182,10 @@ class HostedLog(Protocol):
 
 @runtime_checkable
 class NarrowLog(Protocol):
-    """A log that may not take each body up to BODY_BYTES_MAX."""
+    """A log whose limit for bodies may be lower than BODY_BYTES_MAX."""
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """Call this before new tasks are accepted of which one has more than SMALL_BODY_BYTES. Raises TooLarge if
+        """Call this before accepting new tasks, if a body has more than SMALL_BODY_BYTES. Raises TooLarge if
         the log could not store, delay and park them, and Unsent or LogUnusable if it cannot now."""
         ...
 
@@ -204,7 +204,7 @@ class ResultLog(Protocol):
     """A log that also keeps results of tasks, for RESULTS_KEPT_MS."""
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
-        """Stores results durably. One of the same task that is there already is replaced. Raises Unsent or
+        """Stores results durably. An earlier result of the same task is replaced. Raises Unsent or
         UnknownAppend; calling this again is safe."""
         ...
 
@@ -296,7 +296,7 @@ class TaskLog(Protocol):
         ...
 
     def find_parked(self, ids: Ids) -> list[ParkedTask]:
-        """Returns these tasks, as far as they are parked. Raises KeyMissing (oncekeeper/encryption/keyring.py)."""
+        """Returns the parked tasks with these ids. Raises KeyMissing (oncekeeper/encryption/keyring.py)."""
         ...
 
     def drop_parked(self, tasks: Sequence[ParkedTask]) -> None:

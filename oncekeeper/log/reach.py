@@ -47,15 +47,16 @@ class Front(msgspec.Struct, frozen=True, array_like=True):
 class Reach(msgspec.Struct, frozen=True):
     fronts: dict[str, Front] = {}
     since: tuple[int, int] = (0, 0)
-    """The fronts may lack tasks that started before the ledger had given out so many ids, and had this time."""
+    """The ledger's count of ids given out, and its time. The fronts may lack tasks that started before that
+    point."""
 
     def end(self, line: str, partition: int, submitted_ms: int) -> float:
-        """Returns the offset from which on no task of the line has started that was submitted at this time."""
+        """Returns an offset: no task of the line with this ``submitted_ms`` has started at or above it."""
         fronts = self.fronts.get(line, _NOWHERE), self.fronts.get(ALL_LINES, _NOWHERE)
         return max(fronts[0].end(partition, submitted_ms), fronts[1].end(partition, submitted_ms))
 
     def is_whole_for(self, allocated: int, now_ms: int) -> bool:
-        """Whether a ledger that has come so far knows all tasks that have started, and that the fronts lack."""
+        """Whether a ledger with this progress knows all started tasks that the fronts lack."""
         return allocated >= self.since[0] and now_ms >= self.since[1]
 
     def merged(self, other: Reach) -> Reach:

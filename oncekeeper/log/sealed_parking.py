@@ -1,8 +1,9 @@
 """Seals parked tasks and kept results (oncekeeper/encryption/keyring.py). A log stores them in the place of the
 original ones.
 
-The reason is sealed, too, because it often is the text of an error. So a sealed task has no reason of its own. That
-tells it from a message that was sealed when it was read, could not be decoded, and was parked as it is.
+The reason is sealed, too, because it often is the text of an error. So the field ``reason`` of a sealed task is
+empty. That distinguishes it from a message that was sealed when it was read, could not be decoded, and was parked
+as it is.
 """
 
 from __future__ import annotations

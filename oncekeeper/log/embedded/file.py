@@ -15,7 +15,7 @@ from oncekeeper.log import delay_table as delay_rows
 
 FORMAT = 3
 """The format of the file. 2 added delayed tasks, 3 added their spans. An older file is upgraded when it is opened.
-After that, older releases must not open it: they would take delayed tasks below the committed position for done, or
+After that, older releases must not open it: they would treat delayed tasks below the committed position as done, or
 would not see those that are due much later."""
 _UPGRADES = {1: delay_rows.SCHEMA, 2: delay_rows.UPGRADE}
 CONNECT_TIMEOUT_S = 10.0  # for the pragmas and for creating the tables; the log has a timeout of its own
@@ -73,7 +73,7 @@ def connect(file: Path, create: bool) -> sqlite3.Connection:
         database.execute("PRAGMA cache_size = -4096")
         database.execute("PRAGMA mmap_size = 0")  # with mmap, an I/O error would kill the process with SIGBUS
         database.execute("PRAGMA wal_autocheckpoint = 0")  # see ``checkpoint``
-        # The first write after a checkpoint shortens the WAL file to this size. So a longer one needs the next.
+        # The first write after a checkpoint shortens the WAL file to this size. So a longer WAL needs a checkpoint.
         database.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
     except (sqlite3.Error, LogUnusable):
         database.close()
@@ -117,7 +117,7 @@ def _to_wal(database: sqlite3.Connection) -> None:
 def prepare(
     database: sqlite3.Connection, file: Path, create: bool, partitions: int, cluster_id: str
 ) -> dict[str, object]:
-    """Creates the tables of a new log, all or none. Makes durable what the log has. Returns the content of
+    """Creates the tables of a new log, all or none. Syncs the log's WAL and directory. Returns the content of
     ``meta``."""
     if create and not _has_meta(database):
         make_tables(database, partitions, cluster_id)

@@ -113,7 +113,8 @@ class EmbeddedLog(TableLog):
         self._has_waited = False
         self._tasks = -1  # in all partitions, after our last write; -1: not known
         self.has_met_others = False
-        """Whether the last append waited for the lock, and another process had appended since the one before."""
+        """Whether the last append waited for the lock, and another process had appended since our previous
+        append."""
         database.execute(f"PRAGMA busy_timeout = {_BUSY_MS}")
 
     def close(self) -> None:
@@ -159,7 +160,7 @@ class EmbeddedLog(TableLog):
             self._roll_back()
             text = f"{self.file}: {error}"
             # Before the COMMIT nothing is stored, and also not if the COMMIT fails because of a full disk or a
-            # lock. But after an I/O error the mark of the commit may be on the disk.
+            # lock. But after an I/O error the commit record may be on the disk.
             if committing and not _is_full(error) and not _is_busy(error):
                 raise UnknownAppend(text) from error
             raise Unsent(text) from error

@@ -127,7 +127,7 @@ class Admin:
         logger = logging.Logger("oncekeeper.kafka.admin", logging.DEBUG)
         self.versions = BrokerVersions()
         """What the brokers support. It is known after ``connect``, with ``check_version``."""
-        logger.addHandler(self.versions)  # The error callback gets all else that matters.
+        logger.addHandler(self.versions)  # The error callback gets the other important messages.
         given = settings.admin(address.servers)
         if check_version:
             given = telling_versions(given)
@@ -334,8 +334,8 @@ class Admin:
     ) -> None:
         """Creates the topic if there is none, and waits until the brokers know it.
 
-        It gets all ``needed`` settings, and those ``wished`` that the brokers allow; these replace needed ones.
-        Hosted services let users set only a few, and each service other ones."""
+        It gets all ``needed`` settings, and those ``wished`` settings that the brokers allow. A wished value
+        replaces a needed one. Hosted services allow only a few settings, which differ from service to service."""
         create = functools.partial(self._create, name, partitions, replication)
         try:
             create({**needed, **wished})

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Gap, Item, bytes_of
 
-# The most that is fetched of a partition and not read yet. Above this the partition is paused, until only a quarter
-# of it is left.
+# The limits for one partition's tasks that were fetched and not read yet. Above this the partition is paused, until
+# only a quarter of it is left.
 TASKS_HIGH, BYTES_HIGH = 32_768, 8 << 20
 # the same for all partitions together; one round of fetching may exceed it
 TASKS_TOTAL, BYTES_TOTAL = 262_144, 64 << 20
@@ -72,7 +72,7 @@ class Buffers:
         with self._lock:
             for number, position in positions.items():
                 self._partitions[number] = PartitionBuffer(position)
-                # it is from an earlier ownership; another node may have committed a higher position since
+                # Drop a commit from an earlier ownership: another node may have committed a higher position since.
                 self._commits.pop(number, None)
             self._commits.update((number, positions[number]) for number in new)
 

@@ -1,7 +1,7 @@
 """Keeps the client's log short while a broker is down.
 
 The client tries to connect about twenty times a second, and logs an error each time. Without this, an outage of an
-hour would write 70,000 lines into each node's log, and hide all others.
+hour would write 70,000 lines into each node's log, and hide all other lines.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Outage:
 
 
 class ClientLog(logging.Handler):
-    """Passes the client's log on to ours. Of the failures of one broker, it passes each reason once a minute."""
+    """Passes the client's log on to ours. If a broker keeps failing, passes on each reason only once a minute."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()

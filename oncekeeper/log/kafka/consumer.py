@@ -45,7 +45,7 @@ def has_joined(consumer: Consumer) -> bool:
     calls no callback for a member that gets no partition."""
     described: Any = consumer.consumer_group_metadata()
     mark, generation = _GENERATION.unpack_from(described)
-    # A format that we do not know is no reason for an alarm.
+    # If we do not know the format, assume that the consumer has joined, to avoid a false alarm.
     return bool(generation > 0 or mark != b"CGMDv2:")
 
 

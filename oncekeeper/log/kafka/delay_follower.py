@@ -1,8 +1,8 @@
 """Reads the topic of delayed tasks, and keeps this process's index of it up to date.
 
 One thread reads all partitions of the topic, with a consumer that belongs to no group, and writes what it reads
-into the index. All others only read the index. Each node has an index of all delayed tasks, not only of those in
-its own partitions. This has three advantages:
+into the index. All other threads only read the index. Each node has an index of all delayed tasks, not only of
+those in its own partitions. This has three advantages:
 
 - The new owner of a partition has the partition's delayed tasks already, except the newest ones.
 - Any node can find, move and drop any task.
@@ -10,11 +10,11 @@ its own partitions. This has three advantages:
 
 The price is that all delayed tasks cost disk space and processor time on each node.
 
-Once a second the thread asks the broker for the ends of the topic. When it has read up to them, the index is as new
-as that question. A node may start delayed tasks only if its index is newer than the last call of
-``expect_current``. That is called when the node joins the cluster, and for a reschedule that this node did not see
-at once. So no task starts at a time from which it was moved. If the broker then fails, the node goes on with its
-index, and starts due tasks.
+Once a second the thread asks the broker for the ends of the topic. When it has read up to them, the index has
+everything that was written before it asked. A node may start delayed tasks only if its index is newer than the last
+call of ``expect_current``. That is called when the node joins the cluster, and for a reschedule that this node did
+not see at once. So a rescheduled task never starts at its old time. If the broker then fails, the node goes on with
+its index, and starts due tasks.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def now_ms() -> int:
 @define(eq=False, slots=False)
 class DelayFollower:
     """Keeps the index up to date, in a thread of its own. Other threads may call the public methods; those with
-    ``_`` are only for that thread."""
+    ``_`` are only for the follower's thread."""
 
     _address: KafkaAddress
     _settings: KafkaSettings
@@ -179,7 +179,7 @@ class DelayFollower:
                 self.damaged(str(error))
             except (LogUnusable, KafkaException, RuntimeError) as error:
                 self._say(str(error))
-            except Exception as error:  # noqa: BLE001  # begun anew: ended, it would leave all where it is
+            except Exception as error:  # noqa: BLE001  # start again, or the index would stay out of date
                 _log.exception("following delayed tasks failed")
                 self._say(f"following failed: {error!r}")
             self._end_consumer()
@@ -259,7 +259,7 @@ class DelayFollower:
         self._read_again()
 
     def _read_again(self) -> None:
-        """Goes on from the last record that the index has, so that ``_sort`` can compare the two."""
+        """Reads again from the last record that the index has, so that ``_sort`` can check that it is unchanged."""
         assert self._admin is not None
         assert self._consumer is not None
         self._ask_for_ends(len(self._positions))

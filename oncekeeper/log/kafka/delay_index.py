@@ -7,17 +7,17 @@ Another table has the message of each task.
 
 ``apply`` stores records together with the *position*, in one transaction. The position is the offset of the source
 up to which the file has everything. So after a crash the file is as it was at an earlier position, and the node
-continues to read from there. For this synchronous=NORMAL is enough. A power cut may take the last transactions, but
-rows and position together, and they are read from the source again.
-The file is deleted and built again if it is damaged, if it belongs to another cluster, or if the topic was deleted
-and created again, because that topic has other offsets. The node logs this.
+continues to read from there. For this synchronous=NORMAL is enough. A power cut may lose the last transactions, but
+it loses rows and position together, so the node reads these rows from the source again. The file is deleted and
+built again if it is damaged, if it belongs to another cluster, or if the topic was deleted and created again,
+because that topic has other offsets. The node logs this.
 
 A compacted topic deletes its tombstones after a while (``delete.retention.ms``). An index that was not updated for
-longer may have missed one. It would keep a task for ever that ended long ago. So ``seen_ms`` tells when the index
-was last up to date, and one that is too old is built again.
+longer may have missed one. That index would for ever keep a task that ended long ago. So ``seen_ms`` tells when the
+index was last up to date, and an index that is too old is built again.
 
-Each message has a checksum, because SQLite does not notice if a disk changed a page. It also repeats the due time
-of its row, because a changed due time would start a task early.
+Each message has a checksum, because SQLite does not notice if a disk changed a page. The message also repeats the
+due time of its row, because a changed due time would start a task early.
 """
 
 from __future__ import annotations
@@ -279,8 +279,8 @@ class DelayIndex(IndexFile):
         """Stores new records. ``found`` has for each source its records in order, and the offset up to which it was
         read.
 
-        ``seen_ms``: the present time, if all sources were read to their ends. ``epochs``: those of the leaders that
-        sent the records. ``marks``: those of the last records."""
+        ``seen_ms``: the present time, if all sources were read to their ends. ``epochs``: the epochs of the leaders
+        that sent the records. ``marks``: the marks of the last records (marks.py)."""
         slots, now_ms = dict(self._slots), wall_ms()
         with self._write() as database:
             for source, (changes, position) in found.items():

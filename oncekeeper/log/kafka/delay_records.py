@@ -1,8 +1,8 @@
 """Delayed tasks as records of the topic ``PREFIX.delay``.
 
 The key is ``ID/PARTITION/OFFSET``: the task's id, and its place in its queue. The id alone is not enough, because a
-task can be appended to its queue again, and then be delayed again by a retry. A late tombstone for its former place
-would delete it.
+task can be appended to its queue again, and then be delayed again by a retry. With only the id as key, a late
+tombstone for the former place would delete the new record.
 
 The value is the task's message, with the time for which it waits in ``due``. A record without a value is a
 tombstone. The rest is in the header ``delay``:

@@ -95,7 +95,7 @@ class KafkaDelays(FollowedReads):
         tombstones: list[dict[str, Any]] = []
         with self._nothing_sent():
             for row in rows:
-                tasks = self.ask(lambda file: file.ids(row))  # noqa: B023  # asked at once
+                tasks = self.ask(lambda file: file.ids(row))  # noqa: B023  # the lambda is called at once
                 tombstones += ended(self._topic.name, self._topic.partitions, row.partition, tasks)
         if tombstones:
             self._send(tombstones)

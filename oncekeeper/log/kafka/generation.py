@@ -1,6 +1,6 @@
 """The log's generation (oncekeeper/log/generation.py) on Kafka: records in the cluster's own topic.
 
-Kafka cannot compare before it writes. So a reader merges all records in their order. Each stage has a key of its
+Kafka has no compare-and-set. So a reader merges all records in their order. Each stage has a key of its
 own: otherwise compaction could keep the late write of a former generation, and delete the present one. Older
 releases ignore these keys.
 """

@@ -1,4 +1,4 @@
-"""A node's place in the consumer group: which partitions are its own, and what was fetched of them.
+"""A node's membership in the consumer group: which partitions it owns, and the tasks fetched from them.
 
 One thread polls Kafka, and does nothing else that takes long. The node's event loop reads from buffers. Only this
 thread calls the client, because the client lets in one thread at a time: another thread could wait for ever while
@@ -12,7 +12,8 @@ still running.
 
 No offset is skipped by mistake. A buffer has all offsets from the position at which it was opened. Offsets without
 a record become a Gap. If Kafka has deleted tasks that were not committed, the partition is *stuck*: nothing more of
-it is read until a person accepts the loss (``skip``). The same holds if it has lost its newest records (marks.py).
+it is read until a person accepts the loss (``skip``). The same holds if Kafka has lost its newest records
+(marks.py).
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Group:
         self._thread.start()
 
     def want(self, member: bool) -> None:
-        """Joins or leaves the group. After leaving, this node has no partitions at once."""
+        """Joins or leaves the group. On leaving, ``positions`` becomes empty at once."""
         with self._turn:
             if (self._membership % 2 == 1) == member:
                 return
@@ -321,12 +322,12 @@ class Group:
             )
 
     def _look_at_membership(self, consumer: Consumer, is_needed: bool) -> None:
-        """Says so if the brokers answer, but do not let this node join. The client would wait in silence."""
+        """Reports a problem if the brokers answer, but do not let this node join. The client stays silent then."""
         now = time.monotonic()
         if not is_needed or has_joined(consumer):
             self._joined_at = now
             if not self._assigned:
-                self._say("")  # There is nothing to read, which would clear it.
+                self._say("")  # Usually a read clears the problem, but this node has no partitions.
         elif not self._subscribed:
             self._joined_at = now
         elif now - self._joined_at >= JOIN_S and not self._said:
@@ -345,7 +346,7 @@ class Group:
         def caught(consumer: Consumer, places: list[TopicPartition]) -> None:
             try:
                 call(consumer, places)
-            except Exception as error:  # noqa: BLE001 - raised again behind the client, in _consume
+            except Exception as error:  # noqa: BLE001 - _consume raises it after the client has returned
                 self._broken = error
 
         return caught
@@ -441,10 +442,11 @@ class Group:
         return is_new
 
     def _has_lost_tasks(self, number: int, tasks: list[Message], end: int) -> bool:
-        """Stops the partition if records that were read before are gone, or others have their offsets."""
+        """Stops the partition if records that were read before are gone, or new records have their offsets."""
         marks = self._marks[number]
         is_replaced = bool(tasks) and not marks.take(tasks)
-        # A new leader may for a moment send an end that is too low. If it is asked for the end, it never does.
+        # A new leader may for a moment send an end that is too low. Its answer to a direct question is always
+        # right, so ask before stopping the partition.
         is_cut = end >= 0 and marks.misses_mark(end) and marks.misses_mark(self._bounds(number)[1])
         if is_replaced or is_cut:
             self._stop(number, marks.known_end, self._low(number))

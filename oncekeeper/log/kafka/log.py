@@ -253,7 +253,7 @@ class KafkaLog:
         return min(topic.message_bytes_max, int(ours) if ours else 1_000_000_000)
 
     def check_large(self, batches: Sequence[TaskBatch]) -> None:
-        """Does what NarrowLog says."""
+        """See ``NarrowLog.check_large``."""
         for batch in batches:
             queue = self._topics.of_queue(batch.queue)
             self._check_size(batch, [queue], AGAIN_BYTES)
@@ -445,7 +445,7 @@ class KafkaLog:
         return found
 
     def _search(self, ids: set[TaskId], starts: Mapping[Place, int]) -> Iterator[tuple[list[Located], int]]:
-        """Reads to the ends. Yields the tasks with these ids of each round, and the number of records so far."""
+        """Reads to the ends. After each round, yields the tasks found in it, and the number of records so far."""
         names_one = re.compile("|".join(f'"{id_text(each)}"' for each in ids).encode()).search
         has_keys = any(isinstance(each, bytes) for each in ids)
         looked = 0
@@ -508,7 +508,7 @@ class KafkaLog:
 
     @property
     def life(self) -> str:
-        """Kafka cannot tell whether its brokers were put back from a copy."""
+        """Kafka cannot tell whether its brokers were restored from a copy."""
         return ""
 
     def generation(self) -> Generation | None:
@@ -551,7 +551,7 @@ class KafkaLog:
         return results_of(each for each in self._kept().find(ids) if each.at_ms < before_ms)
 
     def _kept(self) -> ParkedTopics:
-        """Returns the topic of results, as if they were parked tasks. It is made at the first use."""
+        """Returns the store of results, which keeps them like parked tasks. It is made at the first use."""
         if self._results is None:
             topics = {_RESULT: self._topics.of_results()}
             # A task after this one relies on the result, so all replicas must have it.

@@ -1,12 +1,12 @@
 """Notices that a partition has lost records which were read, even if new ones have their offsets now.
 
-A single broker loses its newest records in a power cut, and several do in an unclean election. New records then get
-the same offsets. A reader that goes on from its position would skip them.
+A single broker loses its newest records in a power cut, and a cluster of brokers loses them in an unclean leader
+election. New records then get the same offsets. A reader that goes on from its position would skip them.
 
 The epoch of the partition's leader does not always show this: a single broker of Kafka 3.9 keeps it across a crash.
 So a reader keeps a *mark* of a record that it has read, and reads that record again whenever a broker may have
 restarted: when it begins, and after each new connection. Kafka only loses the end of a partition. So if that record
-is still there, all before it are.
+is still there, all earlier records are still there, too.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _COMMITTED = re.compile(r"1 (\d{1,19}) (\d{1,19}) (\d{1,10})")  # format, positi
 class RecordMark(NamedTuple):
     offset: int
     checksum: int
-    """Of the record's timestamp, key and value."""
+    """The checksum of the record's timestamp, key and value."""
 
 
 def mark_of(record: Message) -> RecordMark:
@@ -50,7 +50,7 @@ class QueueMarks:
     def __init__(self, position: int, low: int, epoch: int = -1, metadata: str | None = None) -> None:
         """``epoch`` and ``metadata`` were committed with the position. Kafka has nothing below ``low``."""
         self.epoch = epoch
-        """Of the leader that sent the last record."""
+        """The epoch of the leader that sent the last record."""
         self._marks: deque[RecordMark] = deque()
         self._low = 0
         found = _COMMITTED.fullmatch(metadata or "")
@@ -83,7 +83,8 @@ class QueueMarks:
         return self._is_checking and self.start < low <= self._position
 
     def take(self, records: Sequence[Message]) -> bool:
-        """Notes the next records. Returns False if they are not those that were there before."""
+        """Notes the next records. Returns False if they differ from the records that were read at these offsets
+        before."""
         if self._is_checking and not self._agrees(records):
             return False
         newest = records[-1]

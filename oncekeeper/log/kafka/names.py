@@ -1,7 +1,7 @@
 """Names on Kafka: the log's URL, the names of topics, and our numbers for partitions.
 
 - A log is ``kafka://HOST:PORT[,HOST:PORT…][/PREFIX]``; its topics are ``PREFIX.q.QUEUE``, ``PREFIX.dead``,
-  ``PREFIX.suspect``, ``PREFIX.result`` and ``PREFIX.cluster``, its consumer group is ``PREFIX``.
+  ``PREFIX.suspect``, ``PREFIX.delay``, ``PREFIX.result`` and ``PREFIX.cluster``, its consumer group is ``PREFIX``.
 - A queue's name may have a colon, but a topic's may not. The topic of such a queue is ``PREFIX.qe.QUEUE``, with
   ``-3a`` for each colon and ``-2d`` for each hyphen. So no two queues have the same topic.
 - Kafka allows only one of the topics ``a.b`` and ``a_b``. The queue that comes second gets such an escaped name,
@@ -104,7 +104,8 @@ class Names:
         self._topics = {0: self.default}
 
     def topic(self, queue: str, *, spare: bool = False) -> str:
-        """Returns the queue's topic; with ``spare``, the one for a queue whose usual topic collides with another.
+        """Returns the queue's topic; with ``spare``, the escaped name to use if the usual one collides with another
+        topic.
         Raises LogUnusable if its name would be too long."""
         if ":" in queue or spare:
             marks = "[-:._]" if spare else "[-:]"

@@ -124,7 +124,8 @@ class ParkedTopics:
 
     def _fitting(self, task: ParkedTask) -> ParkedTask:
         """Shortens a record that cannot be decoded and is too long for Kafka, because it would stop its partition
-        for ever. A task stays whole: if the brokers refuse it, it waits until a person has raised their limit."""
+        for ever. A valid task is never shortened: if the brokers refuse it, it waits until a person has raised
+        their limit."""
         if task.kind not in self._topics:
             raise ValueError(f"kind={task.kind!r} must be one of {', '.join(self._topics)}")
         reason = task.reason.encode(errors="replace")

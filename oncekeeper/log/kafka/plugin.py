@@ -109,7 +109,7 @@ def _check_group(log: KafkaLog) -> None:
         log.close()
         raise
     except LogUnusable:
-        return  # New brokers may need a while to set up groups. A node says so if it cannot join.
+        return  # New brokers may need a while to set up groups. A node reports it later if it cannot join.
 
 
 def _settings(place: LogAddress) -> KafkaSettings:

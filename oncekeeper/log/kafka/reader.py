@@ -128,14 +128,15 @@ class Reader:
 
     def has_lost(self, topic: str, position: int, last: RecordMark | None, end: int) -> bool:
         """Whether a copy of a topic with one partition must be made again, because the topic may have lost some of
-        the records below ``position``. A loss that new records cover exactly shows with the next record."""
+        the records below ``position``. If new records fill exactly the lost offsets, the loss is noticed only when
+        the next record arrives."""
         if last is None or position >= end:
             return position > end
         try:
             records, _ = self.read(topic, 0, last.offset, 1, 1)
         except Passed:
             return True
-        # If compaction has deleted the record, this is a new one.
+        # If compaction has deleted the marked record, the read returns a later one, from ``position`` on.
         return any((each.offset() or 0) < position and mark_of(each) != last for each in records)
 
     def committed(self, places: Iterable[Place], within_s: float) -> dict[Place, int]:

@@ -1,8 +1,8 @@
 """Converts tasks to Kafka records and back. Each record is one task.
 
 Decoding each record as JSON takes 4.8 µs, which is too slow. But tasks that were submitted together differ only in
-id and body, and we write these two at the end of the record. So there is a faster way for a record after its
-neighbour. It is accepted if the text up to the id is the same, the id is the next one, and after it comes one JSON
+id and body, and we write these two at the end of the record. So a fast path compares a record with the previous
+one. It accepts the record if the text up to the id is the same, the id is the next one, and after it comes one JSON
 object and then the end. Such a record would also pass the full check (``validate_message``), which all other
 records get.
 A record with an idempotency key has the key between id and body, and its id must be the one that belongs to the
@@ -73,7 +73,7 @@ def id_from_place(topic: str, partition: int, offset: int, timestamp_ms: int) ->
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record that was kept by ourselves, and is decoded later. It must have an id."""
+    """A record that Oncekeeper has kept, in memory or in an index, and decodes later. It must have an id."""
 
     at: int
     text: bytes
@@ -192,7 +192,7 @@ class _Reading:
                     self._bytes += len(found.body)
                     continue
             prefix = keyed = b""
-            # Looked for only here, so that it costs nothing where nothing is encrypted.
+            # Check for encryption only on the slow path, so that logs without encryption pay nothing for it.
             if not is_encrypted and value is not None and is_sealed(value):
                 is_encrypted = True
                 if (value := self._opened(offset, value)) is None:
@@ -208,7 +208,7 @@ class _Reading:
         return self._items
 
     def _opened(self, offset: int, value: bytes) -> bytes | None:
-        """Returns the decrypted value, or None if that is not possible; then an item says so."""
+        """Returns the decrypted value, or None if that is not possible; then an item with the reason is added."""
         try:
             return self._ring.open(value)
         except KeyMissing as error:

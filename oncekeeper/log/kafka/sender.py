@@ -239,7 +239,7 @@ class Sender:
         fixed = {
             # The brokers decide about a single record, because the topics' limits differ and may be raised.
             "message.max.bytes": str(BUFFERED_KB_MAX * 1024),
-            # The broker's limit for a message is for the whole batch.
+            # The broker applies its limit for one message to the whole batch.
             "batch.size": str(max(1, min(batch_bytes, limit))),
             "enable.idempotence": self._settings.acks_all,
             "message.timeout.ms": str(self._timeout_ms),
@@ -253,7 +253,7 @@ class Sender:
             ) from None
 
     def _probe(self, producer: Producer) -> None:
-        """Raises Unsent if no broker answers. As nothing was tried then, the caller knows at once that nothing was
+        """Raises Unsent if no broker answers. No record was sent yet, so the caller knows at once that nothing was
         stored."""
         silence = None
         try:

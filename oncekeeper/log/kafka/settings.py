@@ -28,7 +28,7 @@ _log = logging.getLogger("oncekeeper.kafka")
 FILE_VARIABLE = "ONCEKEEPER_KAFKA_PROPERTIES"
 VARIABLE_PREFIX = "ONCEKEEPER_KAFKA_"
 HIDDEN = "********"
-# Kubernetes sets such variables in every pod for a service that is named oncekeeper-kafka, or begins so.
+# Kubernetes sets such variables in every pod for a service whose name begins with oncekeeper-kafka.
 _OF_A_SERVICE = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_[A-Z]+)?)$")
 
 _ENDS = "positions are committed when their tasks are settled, never by the client: a task could be lost"
@@ -65,7 +65,8 @@ _JAVA: Mapping[str, str] = {
     "ssl.truststore.password": "give ssl.ca.location (a PEM file)",
     "ssl.keystore.type": "give ssl.certificate.location and ssl.key.location (PEM files)",
 }
-# These marks have a meaning in other files, but none here. They are allowed, because passwords may have them.
+# These characters are syntax in other file formats, but here a part of the value. They cause only a warning,
+# because passwords may have them.
 _NO_SYNTAX = (
     (re.compile(r"""^(["']).*\1$"""), "the quotes are"),
     (re.compile(r"\s#"), "# begins no comment here, but is"),

@@ -19,8 +19,8 @@ AGAIN_BYTES = 1024
 PARKED_BYTES = 20 << 10
 """The most that a task grows when it is parked, with the reason, or delayed."""
 LARGE_SINCE = 6
-"""From this version of the ledger on, all nodes read large records. Older programs would take a body above
-SMALL_BODY_BYTES for a broken record, and keep only its beginning."""
+"""From this version of the ledger on, all nodes read large records. Older programs would treat a body above
+SMALL_BODY_BYTES as a broken record, and keep only its beginning."""
 
 
 def options_bytes(batch: TaskBatch) -> int:

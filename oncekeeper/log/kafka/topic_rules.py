@@ -65,8 +65,8 @@ def result_topic_config() -> dict[str, str]:
 def wished_config(
     needed: Mapping[str, str], replication: int, queue_bytes: int = QUEUE_BYTES
 ) -> dict[str, str]:
-    """Settings for a topic with the ``needed`` ones, if the brokers let us set them. Otherwise the topic inherits
-    those of the brokers, and ``risks_of`` tells if they are unsafe.
+    """Returns the settings that a topic gets besides the ``needed`` ones, if the brokers allow them. Otherwise the
+    topic inherits the brokers' settings, and ``risks_of`` reports unsafe ones.
 
     With three copies, at least two must have a record before it counts as stored, and only one of these may become
     the leader. With this ``delete.retention.ms``, a node that was down for less than half of that time need not
@@ -94,11 +94,10 @@ def risks_of(topic: Topic, is_queue: bool) -> Iterator[str]:
 def index_is_too_old(topic: Topic, seen_ms: int, now_ms: int) -> str:
     """Returns why an index that was up to date at ``seen_ms`` cannot be used any more, or an empty text if it can.
 
-    Kafka may have deleted tombstones since then. The index would keep the tasks for ever that these tombstones
-    ended.
+    Kafka may have deleted tombstones since then. The index would miss them, and keep their tasks for ever.
     """
     kept_ms = int(topic.config.get("delete.retention.ms", DAY_MS))  # Kafka's default
-    # A time far in the future is of a clock that was wrong: the index may be of any age.
+    # A time far in the future comes from a wrong clock: the index may be of any age.
     if abs(now_ms - seen_ms) < max(kept_ms // 2, SEEN_MS):
         return ""
     if seen_ms > now_ms:
@@ -148,7 +147,8 @@ def check_delay_topic(topic: Topic, tasks: Topic, demands: Demands) -> None:
     """Like ``check_task_topic``, for the topic of delayed tasks. ``tasks`` is the topic of the default queue."""
     _check_compacts(topic, "what waits for longer than it is kept would be lost")
     # A delayed task's message is longer than the original, because it also has the due time and a header.
-    # Larger tasks than Kafka's default are accepted only if they fit in here (oncekeeper/log/kafka/sizes.py).
+    # Tasks above Kafka's default size are accepted only if they fit into this topic
+    # (oncekeeper/log/kafka/sizes.py).
     wanted = min(tasks.message_bytes_max, DEFAULT_BYTES) + DELAY_BYTES
     if topic.config and tasks.config and topic.message_bytes_max < wanted:
         raise _wrong(

@@ -5,7 +5,7 @@ the same time, both write their id, and the first record counts. The cluster tha
 writes that id again. Otherwise compaction would keep only the last record, which is the wrong one.
 
 All topics of a log have one format. From format 2 on, ``PREFIX.cluster`` has a record with its number. Format 1 has
-none: a node that wrote it late could replace a higher number, because Kafka cannot compare before it writes.
+none: a node that wrote it late could replace a higher number, because Kafka has no compare-and-set.
 """
 
 from __future__ import annotations
@@ -158,7 +158,8 @@ class Topics:
         found = self._admin.describe([name])
         if name not in found:
             replication = self.default.replication
-            # A queue must not take more than the topics of delayed and parked tasks, which were made with this one.
+            # A queue must not take larger tasks than the topics of delayed and parked tasks. These were made
+            # together with the default queue's topic, so use its limit.
             wished = wished_config(config, replication, self.default.message_bytes_max)
             self._admin.create(name, partitions, replication, config, wished)
             found = self._admin.describe_new([name])
@@ -179,7 +180,7 @@ class Topics:
             self._of_queue.pop(self._names.queue(name), None)
 
     def risks(self) -> list[str]:
-        """Looks at all topics anew, because people may have changed them. Returns what they should change, each
+        """Looks at all topics anew, because people may have changed them. Returns what people should change, each
         cause once."""
         names = self._names
         queues = sorted(self.of_queues())

@@ -1,7 +1,8 @@
 """Finds out which requests the brokers support, and when a client has made a new connection.
 
-Each broker tells a client so when it connects (ApiVersions). librdkafka has no call that returns the answer, and it
-raises no error if a broker lacks the new group protocol: it waits for ever. So we read the answer from its log.
+Each broker sends this list when a client connects (ApiVersions). librdkafka has no call that returns the answer,
+and it raises no error if a broker lacks the new group protocol: it waits for ever. So we read the answer from its
+log.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ class BrokerVersions(logging.Handler):
         return any(newest.get(key, -1) < version for newest in self._newest.values())
 
     def has_connected(self) -> bool:
-        """Whether the client has made a connection since the last call. It says so before it returns any record
-        that came over that connection."""
+        """Whether the client has made a connection since the last call. The client logs a connection before it
+        returns any record that came over that connection."""
         told, self._told = self._told, self._connections
         return told != self._told
 

@@ -38,8 +38,8 @@ IDLE_S = 10.0
 """The server ends a transaction whose client says nothing for this long, because others wait for its locks: a
 program that is suspended, for example."""
 LOCK_S = 12.0
-"""A writer that has waited so long for a lock looks whether its holder is silent in the middle of a packet, where
-the server does not notice it. It is more than IDLE_S, and less than ANSWER_S."""
+"""A writer that has waited this long for a lock checks whether the lock's holder has stopped in the middle of a
+packet. The server does not notice that case. This time is more than IDLE_S, and less than ANSWER_S."""
 CANCEL_S = 2.0
 _LIMITS = (
     "SELECT set_config('idle_in_transaction_session_timeout', ?, true), set_config('lock_timeout', ?, true)"
@@ -78,11 +78,12 @@ class _Connection(psycopg.Connection[TupleRow]):
             if error.sqlstate is not None or self.closed or time.monotonic() < began_s + self.answer_s:
                 raise
             if not self.pgconn.pipeline_status:
-                # Otherwise the server's process would wait on for its lock, and keep one of the user's connections.
-                # A pipeline has a limit for locks, and its COMMIT must go on waiting for a synchronous replica.
+                # Otherwise the server's process would keep waiting for its lock, and keep one of the user's
+                # connections. A pipeline has a limit for locks, and its COMMIT must go on waiting for a synchronous
+                # replica.
                 with suppress(psycopg.Error):
                     self.cancel_safe(timeout=CANCEL_S)
-            # The answer may still come, and would be taken for that of the next statement.
+            # The answer may still come, and would be mistaken for the next statement's answer.
             self.pgconn.finish()
             raise psycopg.errors.QueryCanceled(f"no answer within {self.answer_s:.0f} s") from error
 
@@ -137,10 +138,10 @@ class Connection:
         self._prepares = self._prepares_all = False
         self._prepared: dict[tuple[bytes, tuple[int, ...]], bytes] = {}
         self.unreplicated = ""
-        """What the server said if somebody has cancelled a COMMIT that waited for a synchronous replica. It answers
-        as if all were well."""
+        """What the server said if somebody has cancelled a COMMIT that waited for a synchronous replica. The COMMIT
+        itself then reports success."""
         self.raw.add_notice_handler(self._noticed)
-        # A pooler gives its clients other numbers than those of the server's processes.
+        # Detect a pooler: the pid that it gives its clients differs from that of the server's process.
         self._prepares = self._process() == self.raw.info.backend_pid and not self.is_pooled
         if self._prepares:
             for setting in _VANISHED:
@@ -236,7 +237,8 @@ class Connection:
         name = self._prepared.get((text, types))
         is_new = name is None
         if name is None:
-            # Not a number: a pooler may put us on a server process where another log has used the same number.
+            # Name the statement by a digest, not a counter: a pooler may put us on a server process where another
+            # log has used the same number.
             digest = hashlib.blake2b(text + repr(types).encode(), digest_size=16)
             name = self._prepared[text, types] = b"oncekeeper_" + digest.hexdigest().encode()
             server.send_prepare(name, text, types)

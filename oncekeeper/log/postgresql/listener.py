@@ -1,4 +1,4 @@
-"""Tells a node when tasks were appended to the log in PostgreSQL, and what has become of the server.
+"""Tells a node when tasks were appended to the log in PostgreSQL, and when the server is away or was restarted.
 
 The node's event loop waits for notifications (LISTEN). Each names the partitions that have grown, and their new
 ends. Twice a second the listener also asks for the ends. If they have grown again and again without a notification,
@@ -8,7 +8,7 @@ that works by transactions it does not listen at all, because the user's applica
 The node reads new tasks by the same connection, if they are few. A thread connects, because that may take long.
 
 Because the listener knows the ends, it can also tell how many tasks are missing when PostgreSQL comes back without
-its last commits. It writes them into a file, so it can tell that after a restart of the node, too.
+its last commits. It writes the ends into a file, so this works after a restart of the node, too.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class LogListener:
     """LogNews (node/ports.py)."""
 
     def __init__(self, log: PostgresLog, memory: Path | None = None) -> None:
-        """``log`` is for this object alone. ``memory``: the file that remembers the log."""
+        """Only this object may use ``log``. ``memory``: the file that keeps the log's life and ends."""
         self.on_new_life: Callable[[], None] = lambda: None
         self._log = log
         self._memory = memory
@@ -187,7 +187,7 @@ class LogListener:
         """Asks for the ends, unless there was a notification a moment ago."""
         line.check()
         if line is not self._line:
-            return  # there is a new connection, which looks for itself
+            return  # there is a new connection, which has its own timer
         if not self._is_told:
             seen = self._log.seen.copy()
             line.ask(_LOOK, (), lambda rows: self._looked(seen, rows), lambda reason: None)
@@ -244,7 +244,7 @@ class LogListener:
         return grown
 
     def _know(self, ends: Mapping[int, int]) -> None:
-        # Not ``seen``: every user of the database can send a notification, with any number.
+        # Do not update ``seen`` here: every user of the database can send a notification, with any number.
         for number, end in ends.items():  # notifications may arrive in another order
             self._ends[number] = max(end, self._ends.get(number, 0))
 

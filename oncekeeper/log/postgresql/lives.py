@@ -8,10 +8,10 @@ Therefore each start of the server begins a new *life* of the log. Before anybod
 committed yet are moved up, together with the ends and the committed positions. So everything that nodes remember of
 former lives lies below the committed positions, where it does no harm:
 
-- A node that reads on where it was finds a mark (a row without a message), which says that there is nothing more up
-  to the new place of the first task that is not committed. So the node reads all of these tasks again. The ledger
-  knows which of them have run, or are running.
-- A position that is committed late is lower than the one that stands, and is ignored.
+- A node that continues from its old offset finds a mark (a row without a message), which says that there is nothing
+  more up to the new place of the first task that is not committed. So the node reads all of these tasks again. The
+  ledger knows which of them have run, or are running.
+- A position that is committed late is lower than the stored one, and is ignored.
 - Delayed tasks that are deferred late are ignored, too, because they are read again.
 
 The marks also tell where the log ended, and so how many tasks PostgreSQL has lost.
@@ -46,9 +46,9 @@ STANDS = f"starts_with(m.value, {_SERVER})"
 class Seen:
     """The highest end of each partition that a process has seen, and in which life. All its connections share it.
 
-    The log may be shorter than that, although it began a new life, or none: a server that was away for long lacks
-    whole lives, and a virtual machine can be put back while it runs. Then the first process that notices it begins
-    another life."""
+    The log may be shorter than these ends, with or without a new life. A server that was away for long lacks whole
+    lives, and a virtual machine can be reset to a snapshot while it runs. The first process that notices this
+    begins another life."""
 
     def __init__(self) -> None:
         self.life = ""
@@ -89,7 +89,7 @@ class Marks:
 
     @property
     def bases(self) -> dict[int, int]:
-        """The offset at which each partition began the present life. Without those that have had only one."""
+        """The offset at which each partition began the present life. Leaves out partitions in their first life."""
         return {place >> SHIFT: (place + count) & OFFSETS for place, count, _ in self._rows}
 
     def lost(self, former: Marks, ends: Mapping[int, int]) -> int:
@@ -139,7 +139,7 @@ def follow_life(connection: Connection, seen: Seen) -> Marks:
     Raises psycopg.Error."""
     with seen.lock:
         while True:
-            # First the life: if the next one begins in between, the next write notices it.
+            # Read the life before the marks: if a new life begins in between, the next write notices it.
             ((life, stands),) = connection.execute(
                 f"SELECT value, {STANDS} FROM meta m WHERE name = 'life'"
             ).fetchall()
@@ -159,7 +159,8 @@ def follow_life(connection: Connection, seen: Seen) -> Marks:
 
 def _begin(connection: Connection, former: str, ends: Mapping[int, int]) -> None:
     """Begins a life that is above these ends, unless another process was faster."""
-    for limit in ("statement_timeout", "lock_timeout"):  # the user's own are not made for millions of rows
+    # The user's own limits may be too short for millions of rows.
+    for limit in ("statement_timeout", "lock_timeout"):
         connection.execute(f"SET LOCAL {limit} = 0")
     # The order of the locks is that of all writers: first the life, then the partitions.
     ((life,),) = connection.execute("SELECT value FROM meta WHERE name = 'life' FOR UPDATE").fetchall()

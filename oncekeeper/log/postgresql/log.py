@@ -6,8 +6,8 @@
 - All other writers wait for each other: they lock a row of ``meta``.
 - A transaction is sent in two packets: one to lock, and one to write and commit.
 - After an append, NOTIFY tells all nodes which partitions have grown, and up to where
-  (oncekeeper/log/postgresql/listener.py). It is a transaction of its own: one with a NOTIFY would keep all others
-  waiting while it commits.
+  (oncekeeper/log/postgresql/listener.py). The NOTIFY has a transaction of its own, because a transaction with a
+  NOTIFY keeps all other such transactions waiting while it commits.
 - After any error the connection is closed. The next call opens a new one, and looks whether the server is still the
   same (oncekeeper/log/postgresql/lives.py).
 """
@@ -41,13 +41,13 @@ _log = logging.getLogger("oncekeeper.log")
 _UNKNOWN = ("08", "40003", "57", "58", "XX")
 """SQLSTATEs that leave open whether a COMMIT was carried out: the connection or the server failed."""
 _CUT = ("08", "57P", "55P03", *NOT_PREPARED)
-"""SQLSTATEs of a connection that was ended, perhaps long ago, or that a pooler has put on another process. Or it
-has waited too long for a lock, whose holder we may have ended since."""
+"""SQLSTATEs after which a new connection may work: this one was ended, perhaps long ago; or a pooler has moved it
+to another process; or it waited too long for a lock, whose holder we may have ended since."""
 
 
 class _Reconnect(Unsent):
-    """Nothing was stored, and a new connection may work at once: this one was ended, or a pooler stands in between,
-    and we have another server process, or the server was restarted."""
+    """Nothing was stored, and a new connection may work at once: this one was ended, a pooler gave us another
+    server process, or the server was restarted."""
 
 
 class PostgresLog(TableLog):
@@ -111,8 +111,9 @@ class PostgresLog(TableLog):
             )
 
     def _commit_again(self, connection: Connection) -> None:
-        """If one process of the server crashes, the server loses the last positions, but begins no new life. Nobody
-        would commit them again before the next task has ended: ended tasks would seem to wait."""
+        """Commits the positions again that the server has lost. If one of its processes crashes, the server loses
+        the last positions, but begins no new life. Without this, ended tasks would seem to wait until the next task
+        ends."""
         life, seen = self.seen.committed
         if life != self.marks.life or not seen:
             return
@@ -196,9 +197,10 @@ class PostgresLog(TableLog):
             return super()._append(batches, only_new)
 
     def commit(self, positions: Mapping[int, int]) -> None:
-        """Clients that append to these partitions wait until this is committed. So it sends everything at once, and
-        does not wait for the disk. A crash of the server may lose the last positions. Then nodes read some tasks
-        again that have ended, or commit the positions again when they reconnect."""
+        """Moves committed positions forwards. Clients that append to these partitions must wait meanwhile, so this
+        method sends everything at once, and does not wait for the disk. A crash of the server may lose the last
+        positions. Then nodes read some tasks again that have ended, or commit the positions again when they
+        reconnect."""
         if not positions:
             return
         numbers = sorted(positions)
@@ -207,7 +209,7 @@ class PostgresLog(TableLog):
             wanted = [positions[number] for number in numbers]
             valid = database.execute(_COMMIT, (numbers, self.marks.life, wanted))
         if valid.fetchall()[0][0] < len(numbers):
-            super().commit(positions)  # which says what is wrong
+            super().commit(positions)  # raises the error that says what is wrong
         self.seen.see_committed(self.marks.life, positions)
 
     def keep_results(self, results: Sequence[TaskResult]) -> None:
@@ -217,7 +219,8 @@ class PostgresLog(TableLog):
             super().keep_results(results)
 
     def _below_results(self) -> int:
-        """Many processes may store results at the same time, and do not see each other's before they commit."""
+        """Returns a place made of the time and random bits, because processes that store results at the same time
+        do not see each other's rows before they commit."""
         return -(self._clock_ms() << 20 | random.getrandbits(20))
 
     def _put(
@@ -248,7 +251,8 @@ class PostgresLog(TableLog):
         return self.marks.bases
 
     def _swap(self, statement: str, values: Sequence[object]) -> bool:
-        """Without a transaction: a node that is suspended in one would keep all others from claiming tasks."""
+        """Uses no transaction: a node that is suspended inside one would keep all other nodes from claiming
+        tasks."""
         return bool(self._rows(f"{statement} RETURNING 1", values))
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -370,6 +374,6 @@ def _is_unknown(error: Exception) -> bool:
 def _is_cut(error: Exception) -> bool:
     if not isinstance(error, psycopg.Error):
         return False
-    if error.sqlstate is None:  # the connection has ended without a word
+    if error.sqlstate is None:  # the connection has ended without a message from the server
         return isinstance(error, psycopg.OperationalError)
     return error.sqlstate.startswith(_CUT)

@@ -52,7 +52,7 @@ class LoopConnection:
             self._break(str(error))
 
     def check(self) -> None:
-        """Call it now and then: it gives up a server that does not answer."""
+        """Call it now and then: it ends the connection if the server does not answer."""
         if self._asked and time.monotonic() > self._asked[0][0] + ANSWER_S:
             self._break(f"no answer within {ANSWER_S:.0f} s")
 

@@ -74,7 +74,7 @@ def prepare(
                 raise LogUnusable(f"{address}: {hiding}")
             _create(connection, partitions, cluster_id)
         meta: dict[str, str] = dict(connection.execute("SELECT name, value FROM meta").fetchall())
-        for table in TABLES:  # may we?
+        for table in TABLES:  # check that we may read each table
             connection.execute(f"SELECT FROM {table} LIMIT 0")
     except psycopg.errors.InsufficientPrivilege as error:
         right = missing_right(connection.raw, connection.schema, "meta")

@@ -103,8 +103,8 @@ def missing_right(connection: psycopg.Connection[Any], schema: str, table: str) 
 def hiding_schema(connection: psycopg.Connection[Any], schema: str) -> str:
     """Says why our tables must not be created in this schema; "" if they may.
 
-    A user looks for tables first in the schema that has its name. So it would find our ``events`` or ``keys``
-    instead of its own, and would create its new tables among ours."""
+    PostgreSQL looks for a user's tables first in the schema with that user's name. So the user would find our
+    ``events`` or ``keys`` instead of its own, and would create its new tables among ours."""
     found = connection.execute(
         "SELECT FROM pg_roles WHERE rolname = %s AND rolcanlogin AND pg_has_role(oid, current_user, 'USAGE')",
         (schema,),

@@ -35,7 +35,7 @@ class FirstCopies:
         self._decoded: dict[int, TaskBatch | None] = {}
 
     def of_keys(self, keys: Iterable[bytes]) -> dict[bytes, TaskBatch]:
-        """Returns the first task with each of these ids, as far as there is one."""
+        """Returns the first task with each of these ids. Ids that the log lacks are left out."""
         wanted = sorted(keys)  # so that each statement looks at neighbours in the index
         if not wanted:
             return {}

@@ -10,7 +10,7 @@
 - With encryption, ``message`` is sealed (oncekeeper/encryption/keyring.py), also in ``aside``. The columns beside
 it are not.
 - ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
-  So nobody who looks for parked tasks has to read them, and the tables need no new format.
+  So a search for parked tasks need not read them, and the tables need no new format.
 
 The statements are written as SQLite takes them, with ``?`` for each value, and PostgreSQL understands the rest.
 Nothing is cached between two calls, because other processes write to the log, too.
@@ -156,7 +156,7 @@ class TableLog:
             standing = self._standing(database, self._to_lock(pieces))
             if not only_new or not any(batch.ids.keys or batch.due_ms for batch in batches):
                 return self._put(database, pieces, standing), set()
-            # Look only now that the partitions are ours, so that of two submits at the same moment the second one
+            # Look for the keys only after locking the partitions, so that the second of two simultaneous submits
             # sees the first.
             known = self.known(batches)
             return self._put(database, self._new(pieces, known), standing), known
@@ -186,7 +186,7 @@ class TableLog:
                 "DELETE FROM aside WHERE id = ? AND kind = ?",
                 [(self._parked_id(each), _RESULT) for each in mark.replaces],
             )
-            # The handler has returned, so nobody could be told of a KeyConflict. The first task stands.
+            # The handler has returned, so it cannot get a KeyConflict. The first task with each key counts.
             known = self._first_copies().of_keys(_keyed_ids(batches))
             return self._put(database, self._new(pieces, known), standing)
 
@@ -196,8 +196,9 @@ class TableLog:
         return self._pieces(self._turns.rows(batches, self._clock_ms()))
 
     def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
-        """Returns the partitions of these rows, and one for the ids of each row that the log may have already. Each
-        writer of such a task locks the same one, wherever it stores the task."""
+        """Returns the partitions to lock: those of these rows, and one more for each row that the log may have
+        already. That one is computed from the row's first id, so all writers of the same task lock the same
+        partition, wherever they store the task."""
         partitions = set()
         for partition, batch, _, _ in pieces:
             partitions.add(partition)
@@ -435,7 +436,7 @@ class TableLog:
             )
 
     def _as_stored(self, tasks: Sequence[ParkedTask]) -> Iterable[ParkedTask]:
-        """Returns the tasks as the table has them. We must look: sealing a task again gives another text."""
+        """Returns the tasks as the table has them. Reads them, because sealing a task again gives another text."""
         if not self.ring.ids:
             return tasks
         stored = {
@@ -452,7 +453,7 @@ class TableLog:
         rows = [(0, *self._parked_row(task)) for task in seal_parked(self.ring, tasks)]
         values = list(chain.from_iterable(rows))
         with self._write(alone=False) as database:
-            # PostgreSQL looks there whether the server is still the same.
+            # On PostgreSQL, this call checks that the server was not restarted.
             self._standing(database, (self._turns.turn,))
             first = self._below_results()
             values[::6] = range(first, first - len(rows), -1)
@@ -487,7 +488,7 @@ class TableLog:
                 return
 
     def _parked_id(self, task_id: TaskId) -> object:
-        """Returns the id as the table ``aside`` has it. Numbers must sort as such."""
+        """Returns the id as the table ``aside`` has it. Numbers must sort in numeric order."""
         return task_id
 
     def _parked_row(self, task: ParkedTask) -> tuple[object, ...]:

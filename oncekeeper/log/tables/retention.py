@@ -19,7 +19,8 @@ from oncekeeper.message.envelope import decode_ids
 ROWS = 200  # read, and deleted, in one transaction
 SPARED_MAX = 10_000
 LIFE_MARK = -(1 << 62)
-"""The ``first_id`` of rows that are no batches, but stay for ever (oncekeeper/log/postgresql/lives.py)."""
+"""The ``first_id`` of the marks of a new life, which are no batches and are never deleted
+(oncekeeper/log/postgresql/lives.py)."""
 
 _LOOK = (
     "SELECT place, count, first_id, stored_ms,"
