@@ -14,6 +14,7 @@ from pathlib import Path
 
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.cluster.directory import keep_members
+from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.raft.members import LEAVE, STAY, Member, Members
 
 _log = logging.getLogger("oncekeeper.node")
@@ -107,7 +108,7 @@ def in_file(directory: Path) -> Keep:
     def write(index: int, peers: Mapping[str, PeerAddress]) -> None:
         try:
             keep_members(directory, index, peers)
-        except OSError as error:
+        except (OSError, ClusterError) as error:
             # The node itself goes on with the new list. The next start, or the next change, writes the file.
             _log.error("%s: the new list of nodes was not written: %s", directory / "cluster.json", error)
 

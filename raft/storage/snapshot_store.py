@@ -212,7 +212,11 @@ class SnapshotStore:
             return None
         reader = SnapshotReader(self._files.open(self.path), header)
         pieces = (reader.read(at, _PIECE_BYTES) for at in range(0, reader.size, _PIECE_BYTES))
-        self._check(header, _with_pauses(pieces))
+        try:
+            self._check(header, _with_pauses(pieces))
+        except BaseException:
+            reader.close()
+            raise
         return reader
 
     def _check(self, header: SnapshotHeader, pieces: Iterable[bytes | memoryview]) -> None:
