@@ -61,6 +61,8 @@ class Results(Protocol):
 
     def store_noted(self, task: CurrentTask, fence: int, with_mark: bool = True) -> None: ...
 
+    def erase_noted(self, task: CurrentTask) -> None: ...
+
 
 class TaskHost:
     """The parts of the worker that its running tasks use."""

@@ -198,6 +198,8 @@ class AttemptRunner:
                 owned.store()
         elif answer:
             results.store_noted(task, task.fence)
+        elif answer is False:
+            results.erase_noted(task)
         return answer
 
     def _look_for_mark(self, task: CurrentTask, ask: Callable[[], bool | None]) -> None:

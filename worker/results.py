@@ -33,7 +33,7 @@ from oncekeeper.handlers import Handler
 from oncekeeper.log.port import Fetched, KeyedLog, ResultLog, TaskLog, TaskResult
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.retries import Retry
-from oncekeeper.submits.owned_records import OwnedStore, mark_of, noted
+from oncekeeper.submits.owned_records import OwnedStore, erase_notes, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.result_writer import AGAIN_S, DROPPED, ResultWriter, Unstored
 
@@ -112,6 +112,15 @@ class KeptResults:
             batches = client.with_log(lambda log: noted(cast(ResultLog, log), task.id, fence))
             if batches:
                 client.put_owned(batches, mark_of(task.id, task.handler) if with_mark else None, task)
+
+    def erase_noted(self, task: CurrentTask) -> None:
+        """Erases what the handler of ``task`` had submitted in a run that took no effect.
+
+        Another node may have asked the check about the same run, and its worker may get to that only much later.
+        That check would find the effect of the next attempt, and would store the tasks of this one."""
+        with suppress(NoCluster):
+            if self._client.has_marks:
+                self._client.with_log(lambda log: erase_notes(cast(ResultLog, log), task))
 
     # --- the task after ---------------------------------------------------------------------------------------
 

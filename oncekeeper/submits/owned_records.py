@@ -100,17 +100,25 @@ def note_of(task: CurrentTask, number: int, batches: Sequence[TaskBatch]) -> Tas
 
 def noted(log: ResultLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
     """Returns what the handler of a task has submitted when it ran under this fence."""
-    batches: list[TaskBatch] = []
-    first = 0
-    while True:
-        ids = [note_id(task_id, fence, number) for number in range(first, first + _NOTES)]
-        texts = {each.id: each.text for each in log.kept_results(ids_of(ids))}
+    texts = (text for _, text in _notes(log, task_id, fence))
+    return [decode_batch(raw) for text in texts for raw in msgspec.json.decode(text, type=list[msgspec.Raw])]
+
+
+def erase_notes(log: ResultLog, task: CurrentTask) -> None:
+    """Erases the notes of the run under ``task.fence``."""
+    if numbers := [number for number, text in _notes(log, task.id, task.fence) if text != b"[]"]:
+        log.keep_results([note_of(task, number, ()) for number in numbers])
+
+
+def _notes(log: ResultLog, task_id: TaskId, fence: int) -> Iterator[tuple[int, bytes]]:
+    """Yields the number and the text of each note."""
+    for first in count(0, _NOTES):
+        ids = {number: note_id(task_id, fence, number) for number in range(first, first + _NOTES)}
+        texts = {each.id: each.text for each in log.kept_results(ids_of(ids.values()))}
         if not texts:
-            return batches
+            return
         # A number may be missing, because its submit failed.
-        for text in (texts[each] for each in ids if each in texts):
-            batches += map(decode_batch, msgspec.json.decode(text, type=list[msgspec.Raw]))
-        first += _NOTES
+        yield from ((number, texts[each]) for number, each in ids.items() if each in texts)
 
 
 # --- early records ----------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from oncekeeper import (
     LogUnusable,
     current_task,
 )
-from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.chaos.testing import InMemoryCluster, memory_node
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.schedules import _Node
 from oncekeeper.context import Phase, TaskHost, attempt_of, running_task
@@ -130,6 +130,29 @@ def test_a_check_submits_what_the_handler_had_no_time_for(oncekeeper_cluster: In
     charge.submit()
     oncekeeper_cluster.run_until_idle()
     assert runs == {"charged": 2, "checks": 1, "receipt": 2}, "the log knows that the handler has returned"
+
+
+def test_a_late_check_that_finds_the_next_attempts_effect_stores_nothing_of_the_first(
+    oncekeeper_cluster: InMemoryCluster,
+) -> None:
+    @app.task(on_doubt="check", name="charge")
+    def charge() -> None:
+        if current_task().attempt == 1:
+            pack.submit("receipt for no charge")
+        runs["charged"] += 1
+
+    @charge.check
+    def was_charged() -> bool:
+        return runs["charged"] > 0
+
+    oncekeeper_cluster.crash(charge, 'runs["charged"] += 1')
+    with mock.patch.object(memory_node, "check_as_a_worker", wraps=memory_node.check_as_a_worker) as check:
+        charge.submit()
+        oncekeeper_cluster.run_until_idle()
+    # A slow worker of the partition's former owner gets to the same check only now.
+    assert check(*check.call_args.args) is True
+    oncekeeper_cluster.run_until_idle()
+    assert runs == {"charged": 1}
 
 
 @app.task(retries=1, retry_delay=1)
