@@ -23,7 +23,8 @@ class ChainSubmitter:
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
         # Its own random numbers, so that it does not change those of the rest of the run.
-        self.random = Random(seed)
+        # Its own random numbers, so that no other user draws the same ids.
+        self.random = Random(f"chains {seed}")
         self._submitted: list[Ids] = []
 
     async def work(self) -> None:

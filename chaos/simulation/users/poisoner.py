@@ -19,7 +19,8 @@ class Poisoner:
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
-        self.random = Random(seed)
+        # Its own random numbers, so that no other user draws the same ids.
+        self.random = Random(f"poisoner {seed}")
 
     async def work(self) -> None:
         world, draw = self.clients.world, self.random
