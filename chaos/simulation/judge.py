@@ -326,10 +326,17 @@ class Judge(RunRecord):
             if position < before:
                 continue  # from a former owner; the log ignores this position
             self.note(node, "COMMIT", None, f"partition {partition} from {before} to {position}")
-            self.history.positions.append(h.Position(partition, position, self.t_ns))
             for placed in self.history.placed:
                 if placed.partition == partition and before <= placed.offset < position:
                     self._passed(placed)
+
+    def positions_stored(self, partitions: Iterable[int]) -> None:
+        """Called after the log has taken a commit. Records what the log has, which may differ from what the node
+        asked for."""
+        committed = self._log.committed()
+        self.history.positions.extend(
+            h.Position(each, committed[each], self.t_ns) for each in sorted(partitions)
+        )
 
     def dropping(self, node: str, places: Iterable[LogPosition]) -> None:
         """Called before delayed tasks are dropped. They must have ended, or be parked."""

@@ -12,14 +12,22 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from oncekeeper.chaos.invariants.positions import positions_never_go_back
+from oncekeeper.chaos.simulation.machines.node_log import _Writer
+from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from oncekeeper.chaos.simulation.runner import find_plant, run_one
-from oncekeeper.chaos.simulation.simulated_cluster import run_seed
+from oncekeeper.chaos.simulation.simulated_cluster import SimulatedCluster, run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.cli.program import run
+from oncekeeper.dedup.ids import ids_of
+from oncekeeper.log.port import Unsent
+from oncekeeper.log.tables.log import TableLog
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.effects.performer import Performer
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -177,6 +185,25 @@ def spinning():
 def test_a_step_that_never_ends_is_ended_and_told():
     report = run_seed(2, None, spinning)
     assert report.violations[0].what.startswith("something spins")
+
+
+def test_the_judge_records_the_positions_that_the_log_has_and_not_those_that_a_node_asks_for(monkeypatch):
+    world = SimulatedCluster(0, RunOptions()).world
+    world.log.append_to([(0, TaskBatch(handler="pay", ids=ids_of([1, 2]), bodies=(b"{}", b"{}")))])
+    log = _Writer(world, SimpleNamespace(name="n1", loop=SimpleNamespace(dead=False)))
+    monkeypatch.setattr(world.random, "random", lambda: 0.0)
+
+    world.log_fails = 1.0
+    with pytest.raises(Unsent):
+        log.commit({0: 2})
+    world.log_fails = 0.0
+    for position in (1, 2, 1):
+        log.commit({0: position})
+    assert [each.committed for each in world.judge.history.positions] == [1, 2, 2]
+
+    with edit(TableLog, "commit", "if position > committed:", "if True:")():
+        log.commit({0: 1})
+    assert positions_never_go_back(world.judge.history) == ["partition 0: from 2 to 1"]
 
 
 def test_every_planted_bug_still_fits_the_code():

@@ -76,8 +76,14 @@ class _Writer:
         return self.write("append_to", lambda: world.seen_appended(lambda: log.append_to(batches)))
 
     def commit(self, positions: Any) -> None:
-        self.world.judge.committing(self.process.name, dict(positions))
-        self.write("commit", self._log.commit, positions)
+        judge = self.world.judge
+
+        def store() -> None:
+            self._log.commit(positions)
+            judge.positions_stored(positions)
+
+        judge.committing(self.process.name, dict(positions))
+        self.write("commit", store)
 
     def park(self, tasks: Any) -> None:
         self.write("park", self._log.park, tasks)
