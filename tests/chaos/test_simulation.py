@@ -41,13 +41,13 @@ FIRST = {
     "bloom-is-proof": 1,
     "catch-up-always": 1,
     "catching-up-is-enough": 3,
-    "check-not-asked": 10,
+    "check-not-asked": 29,
     "claimed-so-started": 1,
     "copied-journals-believed": 14,
     "due-time-ignored": 8,
     "failed-handler-submits": 1,
     "failed-sync-forgiven": 1,
-    "handler-submits-again": 50,
+    "handler-submits-again": 145,
     "held-is-granted": 1,
     "learner-counts": 3,
     "lease-from-the-answer": 2,
@@ -56,13 +56,13 @@ FIRST = {
     "new-key-twice": 1,
     "no-fsync": 13,
     "no-vote-of-two": 1,
-    "removed-still-votes": 38,
-    "second-try-has-the-last-word": 1,
-    "snapshot-without-retries": 15,
+    "removed-still-votes": 50,
+    "second-try-has-the-last-word": 8,
+    "snapshot-without-retries": 19,
     "sweeper-drops-first": 1,
     "testimony-twice": 10,
     "writer-knows-too-much": 5,
-    "wrong-life-testifies": 1,
+    "wrong-life-testifies": 6,
 }
 """Which seed finds a planted bug at present, if it is not seed 0. After a change of the code another one may, so
 those that follow are tried, too."""
@@ -215,7 +215,7 @@ def test_every_planted_bug_still_fits_the_code():
 def test_a_failure_names_the_invariant_the_history_of_the_id_and_the_command_that_replays_it(capsys):
     assert run(["simulate", "--seed", "0", "--plant", "fence-does-not-grow"]) == 1
     said = capsys.readouterr().out
-    assert "invariant 16" in said
+    assert "invariant 3" in said
     assert "CLAIMED" in said
     assert "again: oncekeeper simulate --seed 0 --plant fence-does-not-grow" in said
 
