@@ -18,10 +18,8 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from functools import cache, partial
-from typing import cast
+from functools import cache
 
-import msgspec
 from aiohttp import web
 
 from oncekeeper.connection.discovery import ROLES, role_token
@@ -44,8 +42,7 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.node.http.shortcut import Shortcut, ShortSubmit
-from oncekeeper.node.http.submit import NDJSON, ROUNDS, Origin, submit_body
+from oncekeeper.node.http.submit import ROUNDS
 from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.submit import IdBlocks
@@ -58,7 +55,6 @@ _log = logging.getLogger("oncekeeper.http")
 
 STRANGERS = StrangerLimits(unheard_ms=5000, heard_ms=5000)
 STOP_S = 2.0  # how long a stopping server lets answers finish
-_SUBMIT = next(route for route in ROUTES if route.name == "submit")
 
 
 class HttpServer:
@@ -79,9 +75,6 @@ class HttpServer:
         self._hosts = also_hosts | {address.host, "localhost"}
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
-        self._blocks = IdBlocks()
-        self._rounds = SubmitRounds()
-        self._is_stopping = False
 
     async def start(self) -> int:
         """Starts to listen, and returns the port. Port 0 of the address means any free one.
@@ -89,14 +82,13 @@ class HttpServer:
         app = self._app()
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=STOP_S)
         await runner.setup()
-        usual = runner.server
-        assert usual is not None
+        assert runner.server is not None
         context = self._tls.http_server if self._tls else None
 
         def refused(reason: str) -> None:
             app[REFUSED][reason] += 1
 
-        listener = Listener(lambda: Shortcut(usual(), self._take_short), refused, STRANGERS, context)
+        listener = Listener(runner.server, refused, STRANGERS, context)
         try:
             port = await listener.start(self._address.host, self._address.port)
         except OSError:
@@ -108,8 +100,6 @@ class HttpServer:
     async def stop(self) -> None:
         if self._listener is not None:
             self._listener.close()
-        self._is_stopping = True
-        await self._rounds.finish(STOP_S)  # aiohttp would close the shortcut's connections as idle
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
@@ -117,8 +107,8 @@ class HttpServer:
     def _app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
         app[REFUSED] = self._tls.http_refused if self._tls else Counter()
-        app[BLOCKS] = self._blocks
-        app[ROUNDS] = self._rounds
+        app[BLOCKS] = IdBlocks()
+        app[ROUNDS] = SubmitRounds()
         for route in ROUTES:
             serve = self._serve(route)
             app.router.add_route(route.method, route.path, serve, name=route.name)
@@ -144,10 +134,7 @@ class HttpServer:
         response = await self._answer(request, handler)
         route = request.match_info.route.name or "none"
         self._node.counts.answered(route, response.status, time.perf_counter() - began)
-        is_stranger = self._listener is not None and self._listener.is_stranger(request.transport)
-        if (transport := request.transport) is not None and not transport.is_closing():
-            cast(Shortcut, transport.get_protocol()).was_answered(is_proven=not is_stranger)
-        if is_stranger:
+        if self._listener is not None and self._listener.is_stranger(request.transport):
             # The listener allows only a limited number of connections without a token. Close each after one
             # answer, so that it frees its place.
             response.force_close()
@@ -166,30 +153,6 @@ class HttpServer:
             return await handler(request)
         except Exception as error:  # noqa: BLE001 - a bug must end only this request, not the node; it is logged
             return _response_to(error, request.method, request.path)
-
-    # --- the shortcut (node/http/shortcut.py) ---------------------------------------------------------------------
-
-    def _take_short(self, submit: ShortSubmit) -> bool:
-        if not self._is_stopping:
-            self._rounds.start(partial(self._answer_short, submit))
-        return not self._is_stopping
-
-    async def _answer_short(self, submit: ShortSubmit) -> None:
-        answer: bytes | web.Response
-        try:
-            self._check_host(submit.host)
-            who, role = self._holder_of(submit.authorization)
-            _check_role(_SUBMIT, role)
-            origin = Origin(who, submit.connection.remote)
-            answer = msgspec.json.encode(
-                await submit_body(self._node, self._blocks, submit.body, NDJSON, origin)
-            )
-            status = 200
-        except Exception as error:  # noqa: BLE001 - as in _answer
-            answer = _response_to(error, _SUBMIT.method, _SUBMIT.path)
-            status = answer.status
-        self._node.counts.answered(_SUBMIT.name, status, time.perf_counter() - submit.began_s)
-        submit.connection.answer(answer)
 
     # --- who asks -------------------------------------------------------------------------------------------------
 

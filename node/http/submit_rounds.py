@@ -25,15 +25,12 @@ class SubmitRounds:
         self._rounds: SharedCalls[Serve, None] = SharedCalls(self._round, lambda: self._most)
         self._here = 0  # requests without an answer
         self._most = 0  # since the last round began
-        self._open: set[asyncio.Future[None]] = set()
 
     def start(self, serve: Serve) -> None:
         """Calls ``serve`` in the next round. It must raise nothing."""
         self._here += 1
         self._most = max(self._most, self._here)
-        over = self._rounds.ask(serve)
-        self._open.add(over)
-        over.add_done_callback(self._open.discard)
+        self._rounds.ask(serve)
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Calls ``work`` in the next round. Returns and raises what it does."""
@@ -51,11 +48,6 @@ class SubmitRounds:
 
         self.start(serve)
         return await outcome
-
-    async def finish(self, timeout_s: float) -> None:
-        """Waits for the requests that have come so far."""
-        if self._open:
-            await asyncio.wait(self._open, timeout=timeout_s)
 
     async def _round(self, requests: list[Serve]) -> list[None]:
         self._most = self._here

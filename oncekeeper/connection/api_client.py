@@ -170,7 +170,7 @@ class ApiClient:
 
     def _request(self, node: str, method: str, path: str, body: bytes | None, kind: str) -> bytes:
         """Returns head and body in one piece, so that the node wakes only once. Raises NoReply if the path or the
-        token would break the head. Nodes have a fast path for exactly this head (node/http/shortcut.py)."""
+        token would break the head."""
         if not _PATH.fullmatch(path):
             raise NoReply(ValueError(f"a path must be ASCII without spaces, not {path!r}"), was_sent=False)
         if not (self._token.isascii() and self._token.isprintable()):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.dedup.ids import Ids, keyed_id
 from oncekeeper.errors import KeyConflict
 from oncekeeper.log.group_commit import Batches, Outcome, store_together
@@ -120,11 +121,11 @@ async def test_a_round_waits_for_the_clients_of_the_last_one_but_a_lone_client_f
     it, rounds = Parts(), SubmitRounds()
     client(1, 2, 3)
     await it.until_commits(3)
-    await rounds.finish(60)
+    await eventually_async("the answers", lambda: not rounds._here)
     client(11, 12, 13)
     client(21, 22, 23)
     await it.until_commits(6)
-    await rounds.finish(60)
+    await eventually_async("the answers", lambda: not rounds._here)
     assert it.commits == [1, 1, 1, 2, 2, 2]
 
 
