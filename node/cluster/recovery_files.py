@@ -23,7 +23,6 @@ from oncekeeper.log.plugins import LogAddress, open_place, plugin_of
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.addresses import Address, check_hosts
-from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, issue
 from oncekeeper.node.cluster.config import NodeConfig, load_config
 from oncekeeper.node.cluster.directory import UNBORN, UNBORN_TEXT, ClusterDirectory, keep_members
 from oncekeeper.node.cluster.files import CertFiles, ClusterError, write_atomically
@@ -123,6 +122,9 @@ def go_on_alone(cluster: ClusterDirectory, store: Path, host: str) -> Callable[[
         raft, http = Address(host, peer.raft.port), Address(host, peer.http.port)
         here[node] = dataclasses.replace(peer, raft=raft, http=http)
         if cluster.tls or cluster.http_tls:
+            # Not at the top: each node imports this module, and the library would cost it some megabytes.
+            from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, issue
+
             files = CertFiles(cluster.certs_dir)
             issue(files, cluster.cluster_id, node, (host,), days=DAYS_UNWATCHED, replace=True)
     index = keep_only(store, cluster.cluster_id, members_of(here), members_of(cluster.peers))
