@@ -308,9 +308,9 @@ class NodeApi(LedgerAndLog, Protocol):
         """Returns what running and recent attempts of a task have printed here, if it is not in ``records``."""
         ...
 
-    async def append(self, batches: Sequence[TaskBatch]) -> None:
-        """Stores all tasks durably, or none, and wakes the owners of their partitions.
-        Raises the log's KeyConflict, Unsent or UnknownAppend."""
+    async def append(self, batches: Sequence[TaskBatch]) -> int | None:
+        """Stores all tasks durably, or none, and wakes the owners of their partitions. Returns how many of their
+        keys the log had already; None if it cannot tell. Raises the log's KeyConflict, Unsent or UnknownAppend."""
         ...
 
     async def ask_peer(

@@ -82,7 +82,8 @@ class Handle(Generic[R_co]):
 
         Raises TaskFailed if the task is a dead letter, TaskCancelled, or ResultTimeout. Raises ResultLost if the
         task took effect but its result is not known any more. In that case ``default`` is returned instead if it is
-        given, and None if the handler is annotated to return None.
+        given, and None if the handler is annotated to return None. Raises ClusterUnreachable if no node answers for
+        ten seconds, or until the timeout.
         """
         try:
             return self._typed(self._asked().result(self.task_id, _seconds(timeout)))

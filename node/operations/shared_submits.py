@@ -39,12 +39,13 @@ class SharedSubmits:
             return await self._validations.ask((handler, bodies))
         return await self._validate(handler, bodies)
 
-    async def append(self, batches: Batches) -> None:
-        """Returns when the tasks are on the disk. Raises the error of the log."""
+    async def append(self, batches: Batches) -> int | None:
+        """As ``NodeApi.append``."""
         if len(batches) <= SMALL_TASKS and _is_small([body for batch in batches for body in batch.bodies]):
-            await self._commits.ask(batches)
-        elif isinstance(outcome := (await self._store([batches]))[0], Exception):
+            return await self._commits.ask(batches)
+        if isinstance(outcome := (await self._store([batches]))[0], Exception):
             raise outcome
+        return outcome
 
     async def _validate_all(self, requests: list[_Bodies]) -> list[WrongBody | Exception]:
         by_handler: dict[str, list[Sequence[bytes]]] = {}

@@ -102,8 +102,9 @@ async def submit(
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     new, duplicates = _without_known(node, with_ids, in_log)
-    await _append(node, new, ids)
-    return Submitted(ids, duplicates)
+    # Another request may have stored the same keys since we looked. Only the commit knows which was first.
+    overtaken = await _append(node, new, ids) - sum(message.id in in_log for message in new)
+    return Submitted(ids, min(len(ids), duplicates + max(0, overtaken)))
 
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
@@ -286,14 +287,16 @@ def _without_known(
     return new, known
 
 
-async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[TaskId]) -> None:
-    """Stores the messages. ``ids`` are those of the whole call: the caller needs them to submit it again."""
+async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[TaskId]) -> int:
+    """Stores the messages, and returns how many of their keys the log is known to have had already.
+
+    ``ids`` are those of the whole call: the caller needs them to submit it again."""
     if not messages:
-        return
+        return 0
     try:
         if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
             await node.with_log(partial(_check_large, batches_of(large)))
-        await node.append(batches_of(messages))
+        return await node.append(batches_of(messages)) or 0
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     except TooLarge as error:

@@ -13,6 +13,7 @@ from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
+from oncekeeper.node.http.submit_rounds import SMALL_BYTES
 from oncekeeper.raft.ledger.commands import Result
 from tests.support.http_node import Caller, FakeNode, handler, one
 
@@ -199,6 +200,26 @@ async def test_a_key_with_another_amount_is_refused_though_floats_would_be_equal
         answer = await call.ask("POST", "/v1/tasks", data=task, headers={"Content-Type": "application/json"})
         statuses.append(answer.status)
     assert statuses == [200, 200, 409]
+
+
+async def test_of_two_requests_with_the_same_key_at_once_only_one_is_new(
+    node: FakeNode, call: Caller
+) -> None:
+    append = node.append
+
+    async def overtaken(batches):
+        node.append = append
+        assert (await call.post("/v1/tasks", task)).body["duplicates"] == 0
+        return await append(batches)
+
+    task = {
+        "handler": "shop.charge",
+        "key": "k",
+        "body": {"note": "x" * SMALL_BYTES},
+    }  # it waits for no round
+    node.append = overtaken
+    assert (await call.post("/v1/tasks", task)).body["duplicates"] == 1
+    assert (await call.post("/v1/tasks", task)).body["duplicates"] == 1
 
 
 async def test_a_request_without_tasks_has_a_lower_limit(call: Caller) -> None:

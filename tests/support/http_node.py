@@ -187,10 +187,10 @@ class FakeNode:
         self.checked.append(work)
         return self.check_says
 
-    async def append(self, batches: Sequence[TaskBatch]) -> None:
+    async def append(self, batches: Sequence[TaskBatch]) -> int:
         if self.append_raises is not None:
             raise self.append_raises
-        self.log.append(batches)
+        return len(self.log.append_new(batches)[1])
 
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)

@@ -133,7 +133,7 @@ async def test_a_request_with_a_conflicting_key_stores_nothing_and_fails_alone()
     it = Parts()
     requests = [it.append(keyed(b"{}")), it.append(task(1), keyed(b'{"a":1}')), it.append(task(2))]
     found = await asyncio.gather(*requests, return_exceptions=True)
-    assert (found[0], type(found[1]), found[2], it.commits) == (None, KeyConflict, None, [3])
+    assert (found[0], type(found[1]), found[2], it.commits) == (0, KeyConflict, 0, [3])
     assert [len(it.log.find(number)) for number in (1, 2)] == [0, 1]
 
 
