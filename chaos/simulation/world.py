@@ -30,7 +30,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.node import Node
-from oncekeeper.raft.consensus.base import Timings
+from oncekeeper.raft.consensus.base import Limits, Timings
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, HandlerInfo, Work
 
@@ -45,6 +45,7 @@ LATE_MS = (500, 1500, 30_000)
 """How late a firing may be without counting as missed. Each run uses one of these values."""
 
 
+LATE_SNAPSHOT = "late snapshot"
 LONG_PAUSE = "a queue stays paused"
 """The name of a fault: the pause is longer than the ledger remembers tasks, and partitions change their owners
 during it."""
@@ -157,6 +158,8 @@ class World:
         self.network = Network(self.scheduler, self.machines, on_wire=seed % 8 == 1)
         self.compact_entries = self.random.choice((40, 90, 400))
         self.tail_entries = self.random.choice((5, 20))
+        # No run is long enough for a transfer to outlast as many compactions as a real leader allows.
+        self.transfer_compactions = 0 if options.fault == LATE_SNAPSHOT else Limits().transfer_compactions
         self.crashy = self.random.choice((0.0, 0.01, 0.05))
         """How often a handler kills its worker."""
         self.session_ms, self.margin_ms, self.heartbeat_ms = self.random.choice(SESSIONS)

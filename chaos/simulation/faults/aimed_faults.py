@@ -13,7 +13,7 @@ from collections.abc import Callable
 from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.process import Process
-from oncekeeper.chaos.simulation.world import LONG_PAUSE
+from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger.commands import AllocateIds, Rejected
@@ -38,6 +38,8 @@ class AimedFaults(Strikes):
             "late answer": (3, self._late_answer),
             # Never chosen at random: it costs as much as a whole run. Ask for it with --fault.
             "crowd": (0, self._crowd),
+            # Never chosen at random either: the nodes must start with a limit of their own for it.
+            LATE_SNAPSHOT: (0, self._late_snapshot),
         }
 
     def needs_s(self, name: str) -> float:
@@ -52,6 +54,7 @@ class AimedFaults(Strikes):
             "older copy": 2.5,
             "cluster restored": 2.0,
             "crowd": CROWD_STALL_S + 0.5,
+            LATE_SNAPSHOT: 3.0,
             "all disks fail": 2.5,
             LONG_PAUSE: 8.5,
             "old leader is back": 2.5,
@@ -63,6 +66,31 @@ class AimedFaults(Strikes):
             "all are down": 2.2,
             "reschedule is cut short": 2.0,
         }.get(name, 0.0)
+
+    def _late_snapshot(self, until: float) -> Healer:
+        """A follower stays down until it needs a snapshot. When the leader sends one, the follower is suspended.
+        Meanwhile the leader may remove the entries that follow this snapshot from its journal."""
+        world, leader = self.world, self._leader()
+        name = self.random.choice([each for each in world.names if each != leader])
+        self.nodes.stay_down.add(name)
+        if (process := self._process(name)) is not None:
+            process.die()
+
+        def suspend(target: str) -> None:
+            if target == name:
+                world.network.on_snapshot = None
+                self._hold(name, min(until, world.scheduler.now + 0.3 + 1.2 * self.random.random()))
+
+        def start() -> None:
+            world.network.on_snapshot = suspend
+            self.nodes.stay_down.discard(name)
+            self.nodes.start(name)
+
+        def heal() -> None:
+            world.network.on_snapshot = None
+
+        world.scheduler.after(0.4 * (until - world.scheduler.now), world.driver, start)
+        return heal
 
     # --- what an election depends on ----------------------------------------------------------------------------
 

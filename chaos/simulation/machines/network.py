@@ -96,6 +96,8 @@ class SimulatedConnection:
             )
         if isinstance(message, Vote) and network.on_vote is not None:
             network.on_vote(source, target.node_id)
+        if isinstance(message, SnapshotChunk) and network.on_snapshot is not None:
+            network.on_snapshot(target.node_id)
         if len(queue) >= WINDOW:
             self.full.add(source)
         self.pump(target)
@@ -245,6 +247,8 @@ class Network:
         """Whether messages are encoded and decoded. This is slower, and not needed in every run."""
         self.repeated, self.repeat_s = scheduler.random.choice(REPEATS)
         self.actor = Actor(900)
+        self.on_snapshot: Callable[[str], None] | None = None
+        """Called for each chunk of a snapshot, with its receiver."""
         self.on_vote: Callable[[str, str], None] | None = None
         """Called for each vote, with voter and candidate."""
         self._paths = {(a, b): Path() for a in names for b in names if a != b}

@@ -336,7 +336,11 @@ def build_parts(process: Process) -> Parts:
         data_dir=Path(DATA) / "raft",
         unborn=Path(UNBORN),
         timings=world.raft_timings,
-        limits=Limits(compact_entries=world.compact_entries, tail_entries=world.tail_entries),
+        limits=Limits(
+            compact_entries=world.compact_entries,
+            tail_entries=world.tail_entries,
+            transfer_compactions=world.transfer_compactions,
+        ),
     )
 
     def keep_list(at: int, peers: Mapping[str, PeerAddress]) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
-from oncekeeper.chaos.simulation.world import LONG_PAUSE
+from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import SuspectRun
@@ -405,6 +405,7 @@ PLANTS = (
         "old-snapshot-for-ever",
         "a node gets the same snapshot again and again, although the journal lacks the entries after it",
         edit(Replication, "_on_append_reply", "and held >= transfer.snapshot.index", "and False"),
+        {"fault": LATE_SNAPSHOT},
     ),
     Plant(
         "damaged-snapshot-opened",
