@@ -134,7 +134,7 @@ def test_a_bad_option_is_refused_by_name(tmp_path, option, value, said):
 
 def test_the_help_and_the_manual_name_every_case():
     (option,) = (each for each in commands()["bench",].params if "--case" in each.opts)
-    assert option.help.endswith(f": {', '.join(CASES)}.")
+    assert option.help.endswith(f"One of {', '.join(CASES)}.")
     page = (COMPARE.parents[1] / "docs/reference/performance.md").read_text("utf-8")
     assert [case for case in CASES if f"`{case}`" not in page] == []
 
