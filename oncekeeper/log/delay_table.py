@@ -195,7 +195,7 @@ def carve(
     With ``was_ms`` only tasks with that due time are deleted.
     """
     taken: list[Row] = []
-    gone: list[tuple[int]] = []
+    gone: list[tuple[int, int]] = []  # ranges of places that are covered by whole rows
     for wanted in places:
         start = wanted.partition << SHIFT | wanted.offset
         end = start + wanted.count
@@ -205,13 +205,13 @@ def carve(
             low, high = max(place, start), min(place + count, end)
             taken.append((low, high - low, partition, due_ms, way))
             if (low, high) == (place, place + count):
-                gone.append((place,))
+                gone.append((gone.pop()[0] if gone and gone[-1][1] == low else low, high))
                 continue
             # Write the rest of the row back now, because the next place may be in the same row.
             database.execute("DELETE FROM delayed WHERE place = ?", (place,))
             ends = ((place, low - place), (high, place + count - high))
             _put(database, [(at, n, partition, due_ms, way) for at, n in ends if n], now_ms)
-    database.executemany("DELETE FROM delayed WHERE place = ?", gone)
+    database.executemany("DELETE FROM delayed WHERE place >= ? AND place < ?", gone)
     _count(database, taken, -1)
     return taken
 

@@ -261,3 +261,20 @@ def test_any_sequence_leaves_what_a_dictionary_of_tasks_would(log: Log) -> None:
         for partition, offset in model
         if partition == task.partition and 0 <= offset - task.offset < 20
     )
+
+
+def test_neighbouring_single_tasks_are_fetched_and_dropped_each_by_its_own_row(log: Log) -> None:
+    batches = [batch(1 + 10 * at, 3 if at == 6 else 1) for at in range(12)]
+    batches[9] = msgspec.structs.replace(batches[9], bodies=(b'"%s"' % (b"x" * 20_000),))
+    places = log.append_to([(0, each) for each in batches])
+    tasks = [Deferral(0, place.base, NOW_MS, RUN, each) for place, each in zip(places, batches, strict=True)]
+    log.delays.defer(tasks)
+    rows = [Delayed(NOW_MS, 0, task.offset, len(task.batch)) for task in tasks]
+    assert log.delays.move([LogPosition(0, rows[4].offset)], NOW_MS + 1) == 1
+    assert log.delays.drop([LogPosition(0, rows[1].offset, 2), LogPosition(0, rows[10].offset)]) == 3
+    kept = (0, 3, 5, 6, 7, 8, 9, 11)
+    assert [(row, item.batch) for row, item in log.delays.fetch(rows)] == [
+        (rows[n], batches[n]) for n in kept
+    ]
+    assert log.delays.fetch(rows, 10_000)[-1][0] == rows[9]
+    assert log.delays.counts() == {0: 11}

@@ -7,11 +7,12 @@ rows is in oncekeeper/log/delay_table.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.errors import InvalidTask
 from oncekeeper.log import delay_table as rows_of
 from oncekeeper.log.delay_port import (
     WAYS,
@@ -29,6 +30,18 @@ from oncekeeper.log.delay_table import SHIFT, Database, Row
 from oncekeeper.log.port import Appended, Fetched, Located, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 
+SINGLE_BYTES_MAX = 8 << 10
+"""Single tasks up to this size are fetched together. Larger ones are fetched one by one, until the page is full."""
+SINGLES_SPAN = 512
+"""How many places one query for single tasks may cover."""
+SINGLES_GAP = 8
+"""How many places a row may be from the one before it in that query, which also reads the tasks between them."""
+_SINGLES = (
+    "SELECT d.place, d.due_ms, d.way, b.crc, b.message FROM delayed d JOIN batches b ON b.place = d.place"
+    " WHERE d.place BETWEEN ?1 AND ?2 AND b.place BETWEEN ?1 AND ?2"
+    f" AND d.count = 1 AND b.count = 1 AND length(b.message) <= {SINGLE_BYTES_MAX}"
+)
+
 
 class LogTables(Protocol):
     """The methods of the log that this module uses."""
@@ -40,6 +53,8 @@ class LogTables(Protocol):
     def _rows(self, statement: str, values: Sequence[object] = ()) -> list[tuple[Any, ...]]: ...
 
     def batch_at(self, partition: int, offset: int, count: int) -> Fetched | Undecodable: ...
+
+    def _decoded(self, crc: int, message: bytes, count: int) -> tuple[TaskBatch, object]: ...
 
     def present(self, rows: Sequence[Row]) -> Sequence[Row]: ...
 
@@ -117,7 +132,25 @@ class TableDelays:
             return rows_of.due(self._log._rows, numbers, until_ms, after, limit)
 
     def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
-        return fetched_up_to(bytes_max, map(self._fetch, rows))
+        return fetched_up_to(bytes_max, (found for near in _near(rows) for found in self._fetch_near(near)))
+
+    def _fetch_near(self, rows: Sequence[Delayed]) -> Iterator[FetchedRows]:
+        """Yields what ``_fetch`` returns for each row. One query finds all small tasks that were submitted one by
+        one."""
+        start = rows[0].partition << SHIFT
+        span = start + rows[0].offset, start + rows[-1].offset
+        singles = {each[0]: each for each in self._log._rows(_SINGLES, span)} if len(rows) > 1 else {}
+        for row in rows:
+            single = singles.get(start + row.offset)
+            if single is None or single[1] != row.due_ms or WAYS[single[2]] != row.then:
+                yield self._fetch(row)
+                continue
+            try:
+                batch, _ = self._log._decoded(single[3], single[4], 1)
+            except InvalidTask:
+                yield self._fetch(row)
+            else:
+                yield [(row, Fetched(row.partition, row.offset, batch))]
 
     def _fetch(self, row: Delayed) -> FetchedRows:
         return [
@@ -141,6 +174,24 @@ class TableDelays:
 
     def paused_counts(self) -> dict[int, int]:
         return counted(rows_of.paused_counts(self._log._rows))
+
+
+def _near(rows: Sequence[Delayed]) -> Iterator[list[Delayed]]:
+    """Yields the rows in their order, in groups. Rows share a group if each has one task, and stands shortly behind
+    the one before."""
+    near: list[Delayed] = []
+    for row in rows:
+        if near and not (
+            row.count == near[-1].count == 1
+            and row.partition == near[-1].partition
+            and 0 < row.offset - near[-1].offset <= SINGLES_GAP
+            and row.offset - near[0].offset < SINGLES_SPAN
+        ):
+            yield near
+            near = []
+        near.append(row)
+    if near:
+        yield near
 
 
 def _row(task: Deferral) -> Row:
