@@ -34,6 +34,7 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     fetch_page,
     has_no_time,
+    waits_for_queue,
     waits_for_tasks,
     when_executed,
     when_resumed,
@@ -173,7 +174,10 @@ class Delays:
         if piece.row is None:
             self._defer(piece, due_ms)
         else:
-            self._to_move.append((piece, -(-due_ms // _MOVE_STEP_MS) * _MOVE_STEP_MS))
+            self._move(piece, -(-due_ms // _MOVE_STEP_MS) * _MOVE_STEP_MS)
+
+    def _move(self, piece: TaskSlice, due_ms: int) -> None:
+        self._to_move += [(part, due_ms) for part in piece.unjoined()]
 
     def _defer(self, piece: TaskSlice, due_ms: int) -> None:
         self._to_defer += [(part, due_ms) for part in piece.unjoined()]
@@ -198,9 +202,8 @@ class Delays:
             return
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
-            self.left.leave(
-                (piece.batch.queue, piece.batch.handler), part_of(piece.row, piece.offset, piece.count)
-            )
+            for row in _rows_of(piece):
+                self.left.leave((piece.batch.queue, piece.batch.handler), row)
 
     def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
         """Fetches rows that were left in the store, if their lines have room again. Waits until the rows of the
@@ -222,10 +225,11 @@ class Delays:
             self._defer(piece, due_ms)
         elif piece.row.due_ms == due_ms:
             # The queue was resumed and is paused again, for example: the row in the store is still right.
-            self._due_queue.left(piece.row, piece.offset, piece.count)
+            for offset, count in piece.places():
+                self._due_queue.left(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])
         else:
-            self._to_move.append((piece, due_ms))
+            self._move(piece, due_ms)
 
     def _written(self, written: list[_Kept]) -> None:
         """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
@@ -234,8 +238,7 @@ class Delays:
         self._due_queue.resumed(
             Delayed(due_ms, piece.partition, piece.offset, piece.count)
             for piece, due_ms in written
-            if has_no_time(due_ms)
-            and not waits_for_tasks(due_ms)
+            if waits_for_queue(due_ms)
             and piece.batch.queue not in self._paused
             and self._partitions.is_ours(piece)
         )
@@ -378,7 +381,8 @@ class Delays:
         if piece.row is None:
             self.look_up(piece)
         elif self._partitions.is_ours(piece):
-            self._due_queue.again(piece.row, piece.offset, piece.count)
+            for row in _rows_of(piece):
+                self._due_queue.again(row, row.offset, row.count)
 
     # --- what waited in memory ----------------------------------------------------------------------------------
 
@@ -425,7 +429,8 @@ class Delays:
     def settled(self, piece: TaskSlice) -> None:
         piece.enter(SliceState.PASSED)
         if piece.row is not None and self._partitions.is_ours(piece):
-            self._due_queue.settled(piece.row, piece.offset, piece.count)
+            for offset, count in piece.places():
+                self._due_queue.settled(piece.row, offset, count)
 
     def drops(self) -> list[LogPosition]:
         return self._due_queue.drops()
@@ -493,6 +498,11 @@ def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
             or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
         ):
             yield row
+
+
+def _rows_of(piece: TaskSlice) -> list[Delayed]:
+    """Returns the parts of rows that have exactly the tasks of a piece from the store."""
+    return [part_of(part.row, part.offset, part.count) for part in piece.unjoined() if part.row is not None]
 
 
 def _way(batch: TaskBatch) -> str:

@@ -131,6 +131,21 @@ def part_of(row: Delayed, offset: int, count: int) -> Delayed:
     return Delayed(row.due_ms, row.partition, offset, count, row.then)
 
 
+def _runs(rows: Iterable[Delayed]) -> Iterator[tuple[Delayed, list[Delayed]]]:
+    """Groups rows that follow each other without a gap and have the same due time. Yields each group after one row
+    that covers it. Single submits have a row each, and ``_Busy`` takes as long for one row as for a group."""
+    run: list[Delayed] = []
+    due_ms = partition = end = 0
+    for row in rows:
+        if run and (row.offset != end or row.due_ms != due_ms or row.partition != partition):
+            yield part_of(run[0], run[0].offset, end - run[0].offset), run
+            run = []
+        run.append(row)
+        due_ms, partition, end = row.due_ms, row.partition, row.offset + row.count
+    if run:
+        yield part_of(run[0], run[0].offset, end - run[0].offset), run
+
+
 class DueQueue:
     def __init__(self, settings: DueSettings, wall_ms: int) -> None:
         self._settings = settings
@@ -270,9 +285,15 @@ class DueQueue:
 
     def resumed(self, rows: Iterable[Delayed]) -> None:
         """The queue of these rows was resumed, so they are due now."""
-        for row in rows:
-            if row.partition in self._known:
-                self._is_due(row, False)
+        for whole, run in _runs(rows):
+            if whole.partition not in self._known:
+                continue
+            if self._busy.parts(whole, True):
+                for row in run:
+                    self._is_due(row, False)
+            else:
+                self._busy.add(whole)
+                self._due[False].extend(run)
 
     @property
     def has_due(self) -> bool:
@@ -287,12 +308,12 @@ class DueQueue:
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are forgotten. Then
         the rest of their row comes in parts, and each part is a row of its own.
         """
-        there = {row.partition for row in fetch.rows if self._busy.remove(row)}
+        there = {whole.partition for whole, _ in _runs(fetch.rows) if self._busy.remove(whole)}
         ours = [
             (row, self._known[row.partition].epoch, item) for row, item in found if row.partition in there
         ]
-        for row, _, _ in ours:
-            self._busy.add(row)
+        for whole, _ in _runs([row for row, _, _ in ours]):
+            self._busy.add(whole)
         return ours
 
     def put_off(self, rows: Sequence[Delayed]) -> None:
@@ -302,7 +323,7 @@ class DueQueue:
 
     def settled(self, row: Delayed, offset: int, count: int) -> None:
         """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
-        self._settled.append(row if count == row.count else part_of(row, offset, count))
+        self._settled.append(part_of(row, offset, count))
 
     def forget(self, place: LogPosition) -> None:
         """Lets the store delete these tasks, because they were cancelled."""
@@ -323,7 +344,7 @@ class DueQueue:
 
     def left(self, row: Delayed, offset: int, count: int) -> None:
         """This node has finished with these tasks of a due row."""
-        self._busy.remove(row if count == row.count else part_of(row, offset, count))
+        self._busy.remove(part_of(row, offset, count))
 
     def drops(self) -> list[LogPosition]:
         """Returns what the store may delete, as found since the last call."""

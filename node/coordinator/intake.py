@@ -146,13 +146,13 @@ class Intake:
                 self._bodies.add(piece)
             self._state.effects.append(self._copies.look_up(doubled))
             pieces = [piece for piece in pieces if not may_have_copies(piece)]
-        self._take_read(
+        self._join_and_sort(
             list(self._backlog.admit(event.partition, pieces))
             if line is None
             else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
         )
 
-    def _take_read(self, pieces: list[TaskSlice]) -> None:
+    def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
         for piece in join(pieces, self._state.wall_ms, self._may_join):
             self._sort(piece)
 
@@ -386,7 +386,7 @@ class Intake:
                 self._take_due(self._state.delays.fetched(event))
             case m.LookedUp(ticket) if ticket in self._copies:
                 firsts, others = self._copies.looked_up(event)
-                self._take_read(firsts)
+                self._join_and_sort(firsts)
                 for piece in others:
                     self.doubt_our_replica(piece)
             case m.LookedUp():
@@ -394,6 +394,7 @@ class Intake:
                     self.line_up(piece)
 
     def _take_due(self, due: list[DueEntry]) -> None:
+        pieces: list[TaskSlice] = []
         for found in due:
             row, item = found.row, found.item
             batch = batch_of(item)
@@ -402,9 +403,10 @@ class Intake:
                 piece.ready_ms = row.due_ms
             piece.weight = weight_of(batch)
             if self._backlog.admit_due(piece):
-                self._sort(piece)
+                pieces.append(piece)
             elif self._state.delays is not None:
                 self._state.delays.until_needed(piece, self.may_have_run(piece))
+        self._join_and_sort(pieces)
 
     def delays_changed(self, partitions: frozenset[int]) -> None:
         if self._state.delays is None:

@@ -5,9 +5,12 @@ in id, key, body, ``traceparent``, and in when and by whom they were submitted. 
 journal and the history grows with the number of runs of consecutive ids. Each program counts its ids up, so a
 joined slice has its tasks in the order of their ids. Keyed tasks stay in the order of the log.
 
+Rows of one fetch from the store of delayed tasks are joined in the same way, if they have only waited for their
+queue.
+
 Joining must not change what users see:
 
-- each task keeps its header and its offset (``JoinedSlice`` in slices.py);
+- each task keeps its header, its offset and its row in the store (``JoinedSlice`` in slices.py);
 - only tasks that were stored at nearly the same time change places;
 - the second copy of a task is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, dependents, and those of lines
@@ -22,6 +25,7 @@ from operator import attrgetter
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.log.delay_port import waits_for_queue
 from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
@@ -50,7 +54,7 @@ class _Group(msgspec.Struct):
 def join(
     pieces: Sequence[TaskSlice], wall_ms: int, may_join: Callable[[TaskSlice], bool]
 ) -> Iterator[TaskSlice]:
-    """Yields the pieces of one read, joined where possible. A joined slice stands where its first task stood.
+    """Yields the pieces of one read or fetch, joined where possible. A slice stands where its first task stood.
 
     ``may_join`` is asked about the first task of each slice.
     """
@@ -68,16 +72,21 @@ def join(
             found.append(piece)
             continue
         task_id = ids.keys[0] if ids.keys else ids.runs[0][0]
-        if task_id in seen or piece.weight > TASK_BYTES_MAX:
+        row = piece.row
+        if task_id in seen or piece.weight > TASK_BYTES_MAX or (row and not waits_for_queue(row.due_ms)):
             seen.add(task_id)
             found.append(piece)
             continue
         seen.add(task_id)
-        alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent
+        if row is None:
+            source, stored_ms = None, piece.ready_ms
+        else:  # a fetch has rows of several partitions, and does not tell when their tasks were stored
+            source, stored_ms = (piece.partition, row.due_ms), batch.submitted_ms
+        alike = _options_of(batch), not ids.keys, not piece.weight, not batch.traceparent, source
         group = groups.get(alike)
         if (
             group is None
-            or not group.from_ms <= piece.ready_ms <= group.until_ms
+            or not group.from_ms <= stored_ms <= group.until_ms
             or len(group.members) >= JOINED_TASKS_MAX
             or group.weight + piece.weight > HEAVY_BYTES_MAX
         ):
@@ -85,9 +94,9 @@ def join(
                 groups.pop(alike, None)
                 found.append(piece)
                 continue
-            window_ms = max(WINDOW_MS, (wall_ms - piece.ready_ms) // AGE_PART)
+            window_ms = max(WINDOW_MS, (wall_ms - stored_ms) // AGE_PART)
             # A writer reads the clock before it gets its turn, so the times in a partition may go back a little.
-            group = groups[alike] = _Group({}, piece.ready_ms - WINDOW_MS, piece.ready_ms + window_ms)
+            group = groups[alike] = _Group({}, stored_ms - WINDOW_MS, stored_ms + window_ms)
             found.append(group)
         group.members[task_id] = piece
         group.weight += piece.weight
@@ -118,10 +127,11 @@ def _joined(group: _Group) -> TaskSlice:
     return JoinedSlice(
         first.partition,
         first.epoch,
-        first.offset,
+        min([member.offset for member in members]),
         batch,
         0,
         len(members),
+        first.row,
         ready_ms=first.ready_ms,
         weight=group.weight,
         members=members,

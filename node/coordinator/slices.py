@@ -204,6 +204,9 @@ class JoinedSlice(TaskSlice, kw_only=True):
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
     and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
     part with one task is a usual slice again, with the header that the task has in the log.
+
+    Tasks from the store have a row each, and all these rows have the same due time. ``row`` is one of them, so it
+    does not tell where the tasks stand.
     """
 
     members: list[TaskSlice]

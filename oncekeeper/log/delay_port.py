@@ -69,6 +69,10 @@ def waits_for_tasks(due_ms: int) -> bool:
     return due_ms >= WHEN_EXECUTED_MS
 
 
+def waits_for_queue(due_ms: int) -> bool:
+    return WHEN_RESUMED_MS <= due_ms < WHEN_EXECUTED_MS
+
+
 class Deferral(msgspec.Struct, frozen=True):
     """Tasks to store until ``due_ms`` (epoch). They are at the offsets offset to offset + len(batch) - 1."""
 

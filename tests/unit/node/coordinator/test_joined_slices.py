@@ -287,7 +287,7 @@ def test_tasks_of_a_paused_queue_go_to_the_store_each_at_its_own_place() -> None
     assert (world.log.committed()[0], world.unsettled()) == (9, 9)
     world.propose((PutQueue("default", False, "test"),))
     node.feed(m.Tick())
-    assert run_all(node, {}) == list(INTERLEAVED)
+    assert run_all(node, {}) == sorted(INTERLEAVED)
 
 
 def test_tasks_are_forwarded_with_their_own_headers() -> None:
