@@ -265,7 +265,7 @@ def test_any_sequence_leaves_what_a_dictionary_of_tasks_would(log: Log) -> None:
 
 def test_neighbouring_single_tasks_are_fetched_and_dropped_each_by_its_own_row(log: Log) -> None:
     batches = [batch(1 + 10 * at, 3 if at == 6 else 1) for at in range(12)]
-    batches[9] = msgspec.structs.replace(batches[9], bodies=(b'"%s"' % (b"x" * 20_000),))
+    batches[9] = msgspec.structs.replace(batches[9], bodies=(b'{"x":"%s"}' % (b"x" * 20_000),))
     places = log.append_to([(0, each) for each in batches])
     tasks = [Deferral(0, place.base, NOW_MS, RUN, each) for place, each in zip(places, batches, strict=True)]
     log.delays.defer(tasks)
