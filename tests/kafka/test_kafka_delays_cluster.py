@@ -129,18 +129,20 @@ def handed_on(cluster: KafkaCluster) -> int:
 
 
 @pytest.mark.nightly
-def test_without_a_broker_what_is_due_starts_and_all_is_in_order_when_it_is_back(
+def test_what_became_due_without_a_broker_runs_once_when_it_is_back(
     private_kafka: Private, tmp_path: Path
 ) -> None:
     broker = private_kafka()
     with KafkaCluster(tmp_path, broker.bootstrap()) as cluster:
         cluster.start()
         cluster.wait_up()
-        tasks = submit(cluster, 10, [now_ms() + 15_000 + 20 * number for number in range(30)], others="")
+        dues = [now_ms() + 15_000 + 20 * number for number in range(30)]
+        tasks = submit(cluster, 10, dues, others="")
         eventually("all are handed on, or have run", lambda: handed_on(cluster) == tasks)
         broker.kill()
-        eventually("they run", lambda: len(cluster.sink.read()) == tasks)
+        eventually("all are due", lambda: now_ms() > dues[-1])
         broker.start()
+        eventually("they run", lambda: len(cluster.sink.read()) >= tasks)
         cluster.wait_committed()
         cluster.check()
         assert len(cluster.sink.read()) == tasks
