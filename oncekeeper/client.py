@@ -434,7 +434,7 @@ class Client(TaskQueries, OwnedWrites):
             ids=self._ids.take(1) if key is None else Ids((), (keyed_id(queue, key),)),
             bodies=(body,),
             ttr_ms=options.ttr_ms,
-            due_ms=options.when(now_ms, stacklevel=5),
+            due_ms=options.when(now_ms),
             then=options.then,
             keys=() if key is None else (key,),
             traceparent=traceparent,

@@ -45,10 +45,10 @@ class Options(msgspec.Struct, frozen=True):
     if_fails: str = ""
     submit_now: bool = False
 
-    def when(self, now_ms: int, stacklevel: int = 4) -> int:
+    def when(self, now_ms: int) -> int:
         """Returns when a task that is submitted at ``now_ms`` is due, in milliseconds of the epoch; 0: at once."""
         if self.due_ms and self.due_ms <= now_ms:
-            warnings.warn("due lies in the past: the task runs now", stacklevel=stacklevel)
+            warnings.warn("due lies in the past: the task runs now", stacklevel=4)
         return self.due_ms if self.delay_ms is None else now_ms + self.delay_ms
 
 
