@@ -7,6 +7,11 @@ the thread that adds keys, and needs memory only for what changes meanwhile.
 This is safe between two threads, because CPython runs each list, dict and bitarray operation as one step. The
 object must call its views *before* it changes a value. The reader must first copy the present value, and only then
 look whether the view has kept an old one. In the reverse order it could miss a change in between.
+
+The event loop makes such a view, and a thread writes it to the snapshot's file. We do not fork for that, because
+Python's reference counts would double the memory, and a fork is unsafe in a process with threads. We do not store
+old tables of keys in separate files, because the newest table would still need a view, and such files would need a
+second format and could go missing.
 """
 
 from __future__ import annotations

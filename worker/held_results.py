@@ -5,6 +5,9 @@ and stores all results together after a few milliseconds. Until then the marks o
 they are not reported. If the worker dies, they are in doubt, like any task whose result is not stored yet.
 
 Coroutines hold nothing. Each waits for its result, and those that end in one turn of the event loop share a write.
+
+A task that is in doubt for this reason uses up no retry. Only results of first attempts are held. If one result
+cannot be stored, the others are written without it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Such programs have lost their parents, and may be in sessions of their own. But they have inherited a variable of
 the environment that names the worker's journal, and /proc shows it. A program that was started with an environment
 of its own, or that has overwritten it, is not found.
+
+The node looks for them when the reaper has ended, and again at its next start.
 """
 
 from __future__ import annotations

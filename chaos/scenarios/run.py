@@ -1,4 +1,14 @@
-"""Plays one scenario: starts the nodes, submits tasks, strikes, heals, waits until all is done, and judges."""
+"""Plays one scenario: starts the nodes, submits tasks, strikes, heals, waits until all is done, and judges.
+
+1. It starts three nodes with short sessions (2 s), and a proxy in each Raft link. There is no supervisor, so only
+   the scenario restarts a dead node.
+2. A client submits about 100 tasks a second to four handlers. Three have a sound check, and one has
+   ``on_doubt="rerun"``.
+3. The scenario injects its faults, and heals them.
+4. The cluster must resume running tasks. Then the client stops, and all tasks must end, except for suspects that
+   need a person. All positions must be committed.
+5. The history is collected and judged.
+"""
 
 from __future__ import annotations
 

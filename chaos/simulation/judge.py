@@ -5,6 +5,20 @@ For each index, the entry that a replica applies first belongs to the *canonical
 another entry there, or has another digest, that is a violation. From the decisions in this log the judge follows
 the life of each task (chaos/invariants/task_life.py). Each start, effect, position and answer to a client must fit
 these lives at that moment. After the run, all checks of chaos/invariants are applied to the whole history.
+
+The rules, with the numbers of their invariants:
+
+- Raft (3, 10, 11). All nodes apply the same entry at each index, only after a majority has synced it, and have
+  equal digests. A repeated proposal is applied once. A snapshot never takes a node back, and a read shows
+  everything that was applied before it.
+- Claims and suspects (3, 4, 5, 9). A task starts and takes effect only under its present claim. Each incarnation
+  testifies once about a task, and a ruling closes only the claim that it names.
+- Time (4, 12). No session lapses while its node may still work, and the ledger's time never runs ahead of the true
+  time. No task starts before it is due, after its cancel was acknowledged, or on a node that does not serve its
+  queue.
+- Reschedules (12). After an acknowledged reschedule the new time counts, and after a refused one the old time.
+- Progress (13). A node fails only because of its disk, and every client gets an answer. All tasks end within 40 s
+  after the last fault is healed, unless ``why`` or ``attention`` names what they wait for.
 """
 
 from __future__ import annotations

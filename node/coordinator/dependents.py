@@ -16,6 +16,10 @@ ends. So the node also checks such dependents at intervals.
 In the store the row of such a task has no due time, but a number made from the awaited id (``when_executed`` in
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
 week holds up nothing.
+
+The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
+and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
+either, because a crash in between would lose that task.
 """
 
 from __future__ import annotations

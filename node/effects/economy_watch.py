@@ -1,4 +1,9 @@
-"""Connects the coordinator with the cluster's economy (raft/consensus/economy.py)."""
+"""Connects the coordinator with the cluster's economy (raft/consensus/economy.py).
+
+A node ends the economy of the whole cluster for a second if a caller of ``result()``, a dependent or a limit waits
+for the end of a task. It does the same before it proposes a person's change, and when the ledger decides something
+that all nodes must follow.
+"""
 
 from __future__ import annotations
 

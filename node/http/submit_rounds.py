@@ -2,6 +2,8 @@
 
 A client mostly sends its next request when it has got an answer. So a round waits a moment until it has as many
 requests as were open at the same time during the last round. A lone client never waits.
+
+All clients use the first node that answers. So its rounds are large, and nodes do not compete for an embedded log.
 """
 
 from __future__ import annotations

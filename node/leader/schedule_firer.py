@@ -18,6 +18,9 @@ not fire.
 A firing is *missed* if it is overdue by more than ``late_ms``, because there was no leader for so long. Then
 ``catch_up`` decides about all overdue firings of the schedule: none runs, or the latest, or all (at most the
 latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all of them fire late.
+
+The firing is in the ledger before its task is appended, because the schedule may have changed while the leader was
+suspended.
 """
 
 from __future__ import annotations

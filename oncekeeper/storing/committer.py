@@ -11,6 +11,11 @@ the writer has stored it: the ids are the same.
 A signal handler or TimeIsUp may interrupt a caller at the start of any function, and after any call of a built-in
 function. So callers use only plain locks, and call nothing before they release one. ``threading.Condition`` would
 stay locked.
+
+A program has company when its threads share a commit, or when it had to wait for another program's commit (with
+PostgreSQL or Kafka: from 50 commits a second on). It waits two seconds for the writer's answer. If the writer had
+stored the task, SQLite and PostgreSQL recognise one with a key or a due time, and ``was_new`` is None for a key.
+Any other task is then in the log twice, and runs once.
 """
 
 from __future__ import annotations

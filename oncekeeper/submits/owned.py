@@ -23,6 +23,9 @@ another attempt from storing the same tasks again.
 Kafka has no such records, and neither has a client that sends its tasks to a node. There the tasks get keys made
 of the running task's id and of their arguments. Another attempt submits the same keys again, and the cluster
 runs each key once. A submit that would need a note is stored at once there, unless an outbox takes it.
+
+Elsewhere the ids are not derived from the parent's id: another attempt could submit different tasks under the same
+ids, and these would be lost.
 """
 
 from __future__ import annotations

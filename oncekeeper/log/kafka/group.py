@@ -14,6 +14,9 @@ No offset is skipped by mistake. A buffer has all offsets from the position at w
 a record become a Gap. If Kafka has deleted tasks that were not committed, the partition is *stuck*: nothing more of
 it is read until a person accepts the loss (``skip``). The same holds if Kafka has lost its newest records
 (marks.py).
+
+Nodes do not wait for the answer to a commit. If it fails, some tasks are read again, and the ledger knows that they
+were executed.
 """
 
 from __future__ import annotations
