@@ -270,7 +270,17 @@ def print_tasks(rows: list[dict[str, Any]], *more: str) -> None:
     print_table(columns, [[row.get(name.rstrip("#")) for name in columns] for row in rows])
 
 
-def why(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+def why(
+    task_id: IdArgument,
+    verbose: Annotated[
+        bool, Option("--verbose", "-v", help="Also tell each step: claims, attempts and decisions.")
+    ] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
     path = f"{task_path(task_id)}/why"
     answer = connect(cluster).get(path)
-    tell(answer, json, "\n".join(map(one_line, answer["story"])))
+    lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
+    if verbose and answer.get("summary"):
+        lines = [*lines, "", *answer["story"]]
+    tell(answer, json, "\n".join(map(one_line, lines)))

@@ -30,6 +30,7 @@ from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.shared_submits import SharedSubmits
 from oncekeeper.node.operations.stalls import StallWatch
+from oncekeeper.node.operations.why import STUCK
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.stall import told
@@ -251,7 +252,7 @@ class LocalNodeApi:
         who = f"Node {self._node.config.node_id}"
         sentences = [f"{who} {does}."] if does else []
         if stall := self.watch.stall_of(task_id):
-            sentences.append(f"{who} finds that it is stuck. {'. '.join(told(stall))}")
+            sentences.append(f"{who} {STUCK}{'. '.join(told(stall))}")
         return " ".join(sentences)
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:

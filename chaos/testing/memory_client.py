@@ -17,6 +17,7 @@ from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, T
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.lookup import finished_attempt
+from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
 from oncekeeper.submits.id_source import IdSource
@@ -78,7 +79,8 @@ class InMemoryClient(Client):
         return about | {"attempts": attempts}
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
-        return self.task(task_id) | {"story": story(facts_of(self._world, task_id))}
+        facts = facts_of(self._world, task_id)
+        return self.task(task_id) | {"summary": summary(facts), "story": story(facts)}
 
     def cancel(self, task_id: TaskId, running: bool = False) -> str:  # no task stays running here
         cancel(self._world, task_id)

@@ -19,9 +19,11 @@ from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
+from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.text.cutting import cut_bytes
+from oncekeeper.text.words import state_name
 
 WAIT_MS_MAX = 60_000
 PARTITIONS_MAX = 4096
@@ -95,6 +97,8 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     progress: TaskProgress | None
     unreachable: tuple[str, ...]
     stale: bool
+    state_name: Annotated[str, Meta(description='for people, such as "retrying" or "in doubt"')] = ""
+    summary: Annotated[list[str], Meta(description="its state and the cause, in four lines at most")] = []
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -149,6 +153,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         progress=facts.progress,
         unreachable=facts.unreachable,
         stale=facts.stale,
+        state_name=state_name(shown_state(facts)), summary=summary(facts),
     )  # fmt: skip
 
 

@@ -228,6 +228,7 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         limit=why.limit_in_the_way(node.ledger, batch.queue, handler) if batch is not None else "",
         recovery=await node.with_log(_recovery) if _was_suspected(events) else (0, 0),
         stale=not is_fresh,
+        now_ms=wall_ms(),
         progress=next((each.progress for each in (history, *histories) if each.progress), None),
     )
 

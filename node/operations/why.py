@@ -21,6 +21,7 @@ from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.text.cutting import cut
+from oncekeeper.text.words import in_state, span_text, with_and
 
 if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress
@@ -78,8 +79,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     recovery: tuple[int, int] = (0, 0)
     stale: bool = False  # the ledger may be out of date
     progress: TaskProgress | None = None  # what the running task has reported
+    now_ms: int = 0
 
 
+STUCK = "finds that it is stuck. "
+"""In a node's sentence about a task, this stands before the cause and the remedy."""
 _SUSPECTED = {
     "lapsed": "its session lapsed (the node was lost, or cut off from the majority)",
     "replaced": "it was started anew before it had settled the task",
@@ -113,7 +117,7 @@ def story(facts: Facts) -> list[str]:
                 "It was in a shared process that died, so it runs only in a process without other tasks."
             )
     if facts.unreachable:
-        missing = _and(facts.unreachable)
+        missing = with_and(facts.unreachable)
         told.append(f"No answer came from {missing}, so what only {missing} knew is missing here.")
     if facts.stale:
         told.append("The ledger had no quorum to ask; this is what the node that answered knew last.")
@@ -143,10 +147,10 @@ def _submission(facts: Facts) -> Iterable[str]:
     if facts.due_ms:
         yield f"It was not to start before {_time(facts.due_ms)}."
     if facts.after:
-        shown = _and(facts.after) if len(facts.after) < 10 else f"{len(facts.after)} tasks or groups"
+        shown = with_and(facts.after) if len(facts.after) < 10 else f"{len(facts.after)} tasks or groups"
         yield f"It was to start when {shown} {'is' if _is_one(facts.after) else 'are'} executed."
     if facts.places:
-        spots = _and([f"partition {place.partition} at offset {place.offset}" for place in facts.places])
+        spots = with_and([f"partition {place.partition} at offset {place.offset}" for place in facts.places])
         passed = all(place.passed for place in facts.places)
         times = (
             "" if len(facts.places) == 1 else f" {_times(len(facts.places))}, which one claim makes harmless"
@@ -188,7 +192,7 @@ def _history(facts: Facts) -> Iterable[str]:
         # A fence is the Raft index of its claim, so attempts with a lower fence began before this decision.
         while attempts and attempts[0].fence <= event.index:
             attempt = attempts.pop(0)
-            told[attempt.fence] = "" if attempt.started_ms else _line(attempt.error)
+            told[attempt.fence] = "" if attempt.started_ms else first_line(attempt.error)
             yield from _attempt(attempt)
         if event.kind is EventKind.SUSPECTED and facts.recovery[0] < event.index <= facts.recovery[1]:
             yield _doubted_by_recovery(event, facts.recovery[0], facts.standing)
@@ -208,7 +212,7 @@ def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState)
     return (
         f"The cluster was restored{at}, after the loss of nodes or of their disks, and {had}. There is no "
         "evidence whether it ran before that, because the restored ledger does not know the end of the lost one. "
-        "It became a suspect."
+        "That put it in doubt."
     )
 
 
@@ -221,18 +225,18 @@ def _attempt(a: Attempt) -> Iterable[str]:
     started = (
         f"It started at {_time(a.started_ms)}" if a.started_ms else "When it started is not recorded; it"
     )
-    took = f", after {_span(a.ended_ms - a.started_ms)}" if a.started_ms and a.ended_ms else ""
+    took = f", after {span_text(a.ended_ms - a.started_ms)}" if a.started_ms and a.ended_ms else ""
     joint = " and" if a.started_ms else ""
     match a.ending:
         case Ending.DONE:
-            yield f"{started}{joint} finished{took}{f'; {_line(a.error)}' if a.error else ''}."
+            yield f"{started}{joint} finished{took}{f'; {first_line(a.error)}' if a.error else ''}."
         case Ending.RETRY:
-            yield f"{started}{joint} failed{took}: {_line(a.error)}. Another attempt was allowed."
+            yield f"{started}{joint} failed{took}: {first_line(a.error)}. Another attempt was allowed."
         case Ending.DEAD:
-            yield f"{started}{joint} failed for good{took}: {_line(a.error)}. It became a dead letter."
+            yield f"{started}{joint} failed for good{took}: {first_line(a.error)}. It became a dead letter."
         case Ending.DOUBT:
             when = took or (f" at {_time(a.ended_ms)}" if a.ended_ms else "")
-            yield f"{started}{joint} was lost{when}: {_line(a.error)}. Whether it took effect was in doubt."
+            yield f"{started}{joint} was lost{when}: {first_line(a.error)}. Whether it took effect was in doubt."
         case Ending.LAPSED:
             yield f"{started}{joint} ended{took}, but the node's session had lapsed: what it said is testimony."
 
@@ -245,7 +249,7 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
                 told[event.fence] = ""
                 yield f"Node {event.node} claimed it with fence {event.fence}, and left no record of that attempt."
             why = (event.what == "doubt" and told[event.fence]) or _SUSPECTED.get(event.what, event.what)
-            yield f"The claim of node {event.node} (fence {event.fence}) was lost{at}: {why}. It became a suspect."
+            yield f"The claim of node {event.node} (fence {event.fence}) was lost{at}: {why}. That put it in doubt."
         case EventKind.TESTIFIED:
             yield _testimony(event, at)
             if event.what == "unknown" and not told.get(event.fence):
@@ -253,9 +257,9 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
         case EventKind.RESOLVED:
             yield _ruling(event, at)
         case EventKind.CANCELLED:
-            yield f"It was cancelled{at}{_by(event.by)}."
+            yield f"It was cancelled{at}{by_whom(event.by)}."
         case EventKind.REVIVED:
-            yield f"It was allowed to run again{at}{_by(event.by)}, from attempt 1."
+            yield f"It was allowed to run again{at}{by_whom(event.by)}, from attempt 1."
 
 
 def _testimony(event: RecordedEvent, at: str) -> str:
@@ -273,7 +277,7 @@ def _testimony(event: RecordedEvent, at: str) -> str:
 
 
 def _ruling(event: RecordedEvent, at: str) -> str:
-    why = f" ({_line(event.reason)})" if event.reason else ""
+    why = f" ({first_line(event.reason)})" if event.reason else ""
     by = {
         "testimony": "That testimony",
         "check": "The handler's check",
@@ -316,7 +320,9 @@ def _now(facts: Facts) -> Iterable[str]:
             yield from _suspect(facts)
         case "dead":
             reason = (
-                f" ({_line(facts.parked_reason)})" if facts.parked == "dead" and facts.parked_reason else ""
+                f" ({first_line(facts.parked_reason)})"
+                if facts.parked == "dead" and facts.parked_reason
+                else ""
             )
             since = (
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
@@ -325,11 +331,11 @@ def _now(facts: Facts) -> Iterable[str]:
         case "cancelled" if now.by == EXPIRED:
             yield f"It is cancelled by {EXPIRED}. A retry would expire, too: submit it anew."
         case "cancelled":
-            yield f"It is cancelled{_by(now.by)}: it will not start any more, unless it is retried by hand."
+            yield f"It is cancelled{by_whom(now.by)}: it will not start any more, unless it is retried by hand."
         case "delayed":
-            due = f", due in {_span(facts.due_in_ms)}" if facts.due_in_ms else ""
+            due = f", due in {span_text(facts.due_in_ms)}" if facts.due_in_ms else ""
             freed = _FREED.get(now.why, "It is not due yet.")
-            before = f" {_before(facts.before)}" if facts.before else ""
+            before = f" {waits_for(facts.before)}" if facts.before else ""
             yield f"{freed} It waits for attempt {now.attempt or 1}{due}.{before}{paused}"
         case "waiting":
             freed = _FREED.get(now.why, "")
@@ -341,7 +347,7 @@ def _now(facts: Facts) -> Iterable[str]:
             ready = facts.limit or ready
             if facts.parked and all(place.passed for place in facts.places):
                 ready = "It is being put back into the log, to be claimed from there."
-            yield f"{freed} {_before(facts.before) or ready}{paused}".strip()
+            yield f"{freed} {waits_for(facts.before) or ready}{paused}".strip()
         case _:
             yield "The ledger has never heard of it, and it is not in the log."
 
@@ -354,17 +360,17 @@ def limit_in_the_way(ledger: Ledger, queue: str, handler: str) -> str:
         limit, name = ledger.limits.by_scope[scope], scope.replace(":", " ", 1)
         if wait_ms:
             rate = rate_text(limit.starts, limit.window_ms)
-            full.append(f"the rate {rate} of {name} allows the next start in {_span(wait_ms)}")
+            full.append(f"the rate {rate} of {name} allows the next start in {span_text(wait_ms)}")
         elif not free:
-            full.append(f"{name} has concurrency {limit.running}, and so many tasks are running")
-    return f"It waits for a limit: {_and(full)}." if full else ""
+            full.append(f"{name} has concurrency {limit.running}, and that many tasks are running")
+    return f"It waits for a limit: {with_and(full)}." if full else ""
 
 
 def _is_one(after: Sequence[str]) -> bool:
     return len(after) == 1 and "-" not in after[0]
 
 
-def _before(awaited: Awaited | None) -> str:
+def waits_for(awaited: Awaited | None) -> str:
     """The sentence for a task that waits for others; "" if it does not."""
     if awaited is None:
         return ""
@@ -378,13 +384,13 @@ def _before(awaited: Awaited | None) -> str:
         return f"It is blocked: task {name} has expired{of}. {_AFTER_EXPIRY}"
     if awaited.state == "forgotten":
         return (
-            f"It is blocked: task {name} gave up so long ago that the ledger has forgotten it{of}. "
+            f"It is blocked: task {name} became a dead letter so long ago that the ledger has forgotten it{of}. "
             f"Retry that task; or `oncekeeper task cancel {name}`, and `if_fails` decides."
         )
     if awaited.state in ("dead", "cancelled"):
         return (
-            f"It is blocked: task {name} is {awaited.state}{of}. It goes on after `oncekeeper task retry {name}`; "
-            "or cancel it."
+            f"It is blocked: task {name} is {in_state(awaited.state)}{of}. "
+            f"It goes on after `oncekeeper task retry {name}`; or cancel it."
         )
     sentence = f"It waits for task {name}, which is {_known(awaited.state)}{of}."
     if awaited.first is None:
@@ -394,20 +400,20 @@ def _before(awaited: Awaited | None) -> str:
         return f"{sentence} The chain is blocked: task {first} has expired. {_AFTER_EXPIRY}"
     if state in ("dead", "cancelled"):
         remedy = f"It goes on after `oncekeeper task retry {first}`."
-        return f"{sentence} The chain is blocked: task {first} is {state}. {remedy}"
+        return f"{sentence} The chain is blocked: task {first} is {in_state(state)}. {remedy}"
     return f"{sentence} The chain waits for task {first}, which is {_known(state)}."
 
 
 def _known(state: str) -> str:
-    return "not known: it was never submitted, or is forgotten" if state == "unknown" else state
+    return "not known: it was never submitted, or is forgotten" if state == "unknown" else in_state(state)
 
 
 def _suspect(facts: Facts) -> Iterable[str]:
     now = facts.standing
     if now.held_by:
-        why = f" ({_line(now.held_reason)})" if now.held_reason else ""
+        why = f" ({first_line(now.held_reason)})" if now.held_reason else ""
         command = f"oncekeeper suspect rule {id_text(facts.id)}"
-        yield f"It is a suspect, held for a person{why}: it waits for `{command}`."
+        yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
     asked = (
         f"node {now.node} has testified that it may have run"
@@ -420,7 +426,7 @@ def _suspect(facts: Facts) -> Iterable[str]:
         "skip": "the handler's policy is never to run it again",
         "hold": "the handler's policy is to ask a person",
     }.get(facts.on_doubt, "the handler's policy decides next")
-    yield f"It is a suspect: {asked}, and {next_step}. Until then it neither runs nor counts as done."
+    yield f"It is in doubt: {asked}, and {next_step}. Until then it neither runs nor counts as executed."
     if facts.is_pulled:
         yield "A program may still be running it, so nothing is decided before its time to run is over."
 
@@ -433,28 +439,16 @@ def _time(epoch_ms: int) -> str:
     return text.replace("T", " ").replace("Z", " UTC") if text else "an unknown time"
 
 
-def _span(milliseconds: int) -> str:
-    if milliseconds < 1000:
-        return f"{max(0, milliseconds)} ms"
-    seconds = milliseconds / 1000
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    minutes = seconds / 60
-    return f"{minutes:.0f} minutes" if minutes < 120 else f"{minutes / 60:.1f} hours"
-
-
-def _line(text: str) -> str:
+def first_line(text: str) -> str:
     first = text.strip().splitlines()[0] if text.strip() else "no reason was recorded"
     return cut(first, 300).rstrip(".")
 
 
-def _by(who: str) -> str:
-    return f" by {who.removeprefix('human:')}" if who else ""
+def by_whom(who: str) -> str:
+    """Returns the words for who made a change. A program that gave no name is recorded as "http"."""
+    name = who.removeprefix("human:")
+    return f" by {'a program' if name == 'http' else name}" if name else ""
 
 
 def _times(count: int) -> str:
     return {2: "twice"}.get(count, f"{count} times")
-
-
-def _and(words: Sequence[str]) -> str:
-    return words[0] if len(words) == 1 else ", ".join(words[:-1]) + " and " + words[-1]

@@ -84,7 +84,7 @@ class TaskQueries:
             raise ClusterUnreachable(f"{names} did not answer, and may know more of these tasks")
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
-        """Returns the same as the method ``task``, plus ``story``: the sentences that `oncekeeper why` prints."""
+        """Returns the same as the method ``task``, plus ``story``: the sentences of `oncekeeper why --verbose`."""
         return self.request("GET", f"/v1/tasks/{_existing(task_id)}/why")
 
     def cancel(self, task_id: TaskId, running: bool = False) -> str:

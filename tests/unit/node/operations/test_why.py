@@ -86,7 +86,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             *SUBMITTED,
             "Node n2 claimed it with fence 311, and left no record of that attempt.",
             "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its session lapsed"
-            " (the node was lost, or cut off from the majority). It became a suspect.",
+            " (the node was lost, or cut off from the majority). That put it in doubt.",
             "Node n2 testified at 2026-05-28 20:26:45.000 UTC about fence 311 from its work journal: that it"
             " had started there, and not how it ended.",
             "The handler's check settled the doubt at 2026-05-28 20:26:45.000 UTC: it counts as executed (the"
@@ -106,8 +106,8 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "Node n2 claimed it at 2026-05-28 20:26:40.010 UTC with fence 311, for attempt 1.",
             "When it started is not recorded; it was lost at 2026-05-28 20:26:40.047 UTC: the worker died of"
             " SIGKILL. Whether it took effect was in doubt.",
-            "It is a suspect: node n2 has testified that it may have run, and the handler's check decides next."
-            " Until then it neither runs nor counts as done.",
+            "It is in doubt: node n2 has testified that it may have run, and the handler's check decides next."
+            " Until then it neither runs nor counts as executed.",
         ],
     ),
     "a worker was lost, a person is asked": (
@@ -129,10 +129,10 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "It started at 2026-05-28 20:26:40.012 UTC and was lost, after 35 ms: the worker process died"
             " (signal 9). Whether it took effect was in doubt.",
             "The claim of node n2 (fence 311) was lost at 2026-05-28 20:26:45.000 UTC: its worker process"
-            " ended in the middle of the task, or the handler said that it is in doubt. It became a suspect.",
+            " ended in the middle of the task, or the handler said that it is in doubt. That put it in doubt.",
             "The owner of its partition left it for a person to decide at 2026-05-28 20:26:45.000 UTC (the"
             " check could not tell).",
-            "It is a suspect, held for a person (the check could not tell): it waits for `oncekeeper"
+            "It is in doubt, and a person has to decide (the check could not tell): it waits for `oncekeeper"
             " suspect rule 17`.",
         ],
     ),
@@ -223,7 +223,7 @@ def test_a_task_that_may_have_run_long_ago_is_not_said_to_have_lost_its_worker()
             events=(event(400, EventKind.SUSPECTED, fence=311, node="n2", what="doubt"),),
         )
     )
-    assert any(sentence.endswith(f": {old}. It became a suspect.") for sentence in told)
+    assert any(sentence.endswith(f": {old}. That put it in doubt.") for sentence in told)
     assert not any("worker process" in sentence for sentence in told)
 
 
@@ -247,7 +247,7 @@ def test_attempts_and_decisions_are_told_in_the_order_of_the_ledger() -> None:
     told = " ".join(story(given))
     places = [
         told.index(text)
-        for text in ("fence 311, for attempt 1", "became a suspect", "may run again", "fence 450")
+        for text in ("fence 311, for attempt 1", "put it in doubt", "may run again", "fence 450")
     ]
     assert places == sorted(places)
 
@@ -274,8 +274,8 @@ def test_a_node_without_evidence_is_not_said_to_have_seen_a_start() -> None:
         "Node n2 said at 2026-05-28 20:26:45.000 UTC that it has no evidence about fence 311: it may or may not"
         " have started.",
         "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk.",
-        "It is a suspect: node n2 has testified that it may have run, and the handler's check decides next."
-        " Until then it neither runs nor counts as done.",
+        "It is in doubt: node n2 has testified that it may have run, and the handler's check decides next."
+        " Until then it neither runs nor counts as executed.",
     ]
 
 
@@ -295,7 +295,7 @@ def test_attempts_whose_records_were_lost_with_their_node_are_told() -> None:
     waits = facts("delayed", TaskState("waiting", 311, attempt=3, why="retry"), due_in_ms=9000)
     assert story(waits)[2:] == [
         f"2 attempts before attempt 3 {gone}",
-        "The last attempt failed. It waits for attempt 3, due in 9.0 s.",
+        "The last attempt failed. It waits for attempt 3, due in 9 s.",
     ]
     done = facts("executed", TaskState("executed"), attempts=(attempt(2, "n2", 350, Ending.DONE),))
     assert story(done)[2] == f"One attempt before attempt 2 {gone}"
