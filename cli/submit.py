@@ -42,6 +42,7 @@ def submit(
     key: Annotated[str | None, Option(help="Idempotency key: the same key runs once.")] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
     queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
+    priority: Annotated[int | None, Option(help="From -100 to 100, instead of the handler's own.")] = None,
     delay: Annotated[str | None, Option(help="Run it after this delay: 10s, 30m, 2d.")] = None,
     at: Annotated[
         str | None, Option(help="Run it at this time, with a zone: 2026-12-24T18:00:00+01:00.")
@@ -71,6 +72,7 @@ def submit(
     common: dict[str, Any] = {
         "handler": handler,
         "queue": queue,
+        "priority": priority,
         "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
         "due": due_text(delay, at),
         "after": after or None,

@@ -48,11 +48,13 @@ if TYPE_CHECKING:
     from oncekeeper.native import NativeLibrary
     from oncekeeper.retries import GiveUp, Retry
     from oncekeeper.schedules import every
+    from oncekeeper.task_info import AttemptInfo, TaskInfo
 
 __all__ = [
     "AlreadyExecuted",
     "App",
     "ApplicationError",
+    "AttemptInfo",
     "CheckStrategy",
     "Client",
     "ClusterUnreachable",
@@ -86,6 +88,7 @@ __all__ = [
     "Task",
     "TaskCancelled",
     "TaskFailed",
+    "TaskInfo",
     "TimeIsUp",
     "UnencodableResult",
     "UnknownSubmit",
@@ -105,6 +108,7 @@ _MODULES = (
     "schedules",
     "retries",
     "letters",
+    "task_info",
     "handle",
     "client",
     "handlers",

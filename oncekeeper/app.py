@@ -114,7 +114,7 @@ class Submitter(Generic[P, R]):
         names = self._app.name, self.handler.name, self._queue, key
         traceparent, tracestate = trace_context()
         entry = (*names, body.decode(), options.ttr_ms, options.when(now_ms), options.then, traceparent)
-        outbox.put(transaction, entry, options.after, options.if_fails, now_ms, tracestate)
+        outbox.put(transaction, entry, options.after, options.if_fails, now_ms, tracestate, options.priority)
         return Handle(client, keyed_id(self._queue, key), signature)
 
     async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -198,6 +198,7 @@ class Submitter(Generic[P, R]):
                     after=self._options.after,
                     if_fails=self._options.if_fails,
                     submit_now=self._options.submit_now,
+                    priority=self._options.priority,
                 )
             except KeyConflict as conflict:
                 bodies = self._as_first(conflict, keys, bodies)
@@ -264,7 +265,7 @@ class Task(Submitter[P, R]):
         are executed. ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
         person retries it, "cancel" this task, too, or "run" it anyway. ``submit_now``: a handler submits the
         task at once, instead of when the handler has returned. So the task exists even if the handler raises, and
-        another attempt submits another task.
+        another attempt submits another task. ``priority``: from -100 to 100, in place of the handler's.
         """
         try:
             found = checked(lambda: self._app.client, **options)

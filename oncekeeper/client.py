@@ -55,6 +55,7 @@ from oncekeeper.message.envelope import (
     check_bodies,
     check_key,
     check_options,
+    check_priority,
     check_tracestate,
 )
 from oncekeeper.storing.committer import Committer
@@ -247,6 +248,7 @@ class Client(TaskQueries, OwnedWrites):
             after=chosen.after,
             if_fails=chosen.if_fails,
             submit_now=chosen.submit_now,
+            priority=chosen.priority,
         )
 
     def queue_of(self, handler: str) -> str:
@@ -292,6 +294,7 @@ class Client(TaskQueries, OwnedWrites):
         if_fails: str = "",
         submit_now: bool = False,
         submitted_ms: int = 0,
+        priority: int | None = None,
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
@@ -314,6 +317,7 @@ class Client(TaskQueries, OwnedWrites):
             check_key(key)
         check_after(if_fails, bool(after))
         check_tracestate(tracestate)
+        priority = check_priority(priority)
         if not bodies:
             return Stored(Ids(), 0)
         block = block_of(self)
@@ -348,6 +352,7 @@ class Client(TaskQueries, OwnedWrites):
                     submitted_by=self._by,
                     after=after,
                     if_fails=if_fails,
+                    priority=priority,
                 )
             )
         submit = Submit(self, batches, numbers)
@@ -443,6 +448,7 @@ class Client(TaskQueries, OwnedWrites):
             submitted_by=self._by,
             after=options.after,
             if_fails=options.if_fails,
+            priority=options.priority,
         )
 
     def _never_waits(self, options: Options) -> bool:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress
     from oncekeeper.conversion.signature import Signature
     from oncekeeper.message.times import Delay, Duration
+    from oncekeeper.task_info import TaskInfo
 
 D = TypeVar("D")
 R = TypeVar("R")
@@ -71,6 +72,15 @@ class Handle(Generic[R_co]):
 
     async def status_async(self) -> str:
         return await _in_thread(self.status)
+
+    def info(self) -> TaskInfo:
+        """Returns what the cluster knows of the task now: its message, its state and its attempts."""
+        from oncekeeper.task_info import info_of
+
+        return info_of(self._asked().task(self.task_id))
+
+    async def info_async(self) -> TaskInfo:
+        return await _in_thread(self.info)
 
     @overload
     def result(self, timeout: Duration | None = None) -> R_co: ...

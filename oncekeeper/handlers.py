@@ -18,7 +18,7 @@ from oncekeeper.conversion.calling import Companion
 from oncekeeper.conversion.parameters import called
 from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
-from oncekeeper.declarations.limits import COUNT_MAX, PRIORITY_MAX, parse_rate, whole
+from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
 from oncekeeper.errors import (
     AlreadyExecuted,
     InDoubt,
@@ -29,7 +29,7 @@ from oncekeeper.errors import (
     TimeIsUp,
     UnencodableResult,
 )
-from oncekeeper.message.envelope import BODY_BYTES_MAX, TTR_MS_MAX
+from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check
 from oncekeeper.text.units import DURATION_RULE, Duration, duration_ms, size_bytes

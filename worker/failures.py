@@ -188,7 +188,8 @@ def short_trace(error: BaseException) -> str:
         lines = traceback.format_exception(type(error), error, tb, limit=-TRACE_FRAMES)
     except BaseException:  # noqa: BLE001 - it reads attributes of the error; the frames can be shown without them
         lines = [*traceback.format_tb(tb, limit=-TRACE_FRAMES), one_line(error)]
-    text = _encodable("".join(lines))
+    # Without the first cut, a long text of the error would push out its frames and the path of its class.
+    text = _encodable("".join(cut(line, TRACE_CHARS_MAX // 2).removesuffix("\n") + "\n" for line in lines))
     return cut_start(text, TRACE_CHARS_MAX)
 
 

@@ -44,6 +44,7 @@ def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
     handler = batch.handler if batch is not None else attempts[0].handler
     return Facts(
         id=task_id,
+        batch=batch,
         state=state,
         standing=standing,
         due_in_ms=max(0, standing.due_ms - world.ledger.now_ms) if standing.state == "waiting" else 0,

@@ -15,7 +15,7 @@ from oncekeeper.connection.discovery import Cluster
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, TaskCancelled, TaskFailed
 from oncekeeper.log.port import ReturnMark, TaskLog
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.operations.lookup import finished_attempt
 from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.why import story
@@ -73,10 +73,28 @@ class InMemoryClient(Client):
     def task(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)
         attempts = [
-            {"ending": each.ending.name.lower(), "error": each.error or None} for each in facts.attempts
+            {
+                "attempt": each.attempt,
+                "node": each.node,
+                "started": time_text(each.started_ms),
+                "ended": time_text(each.ended_ms),
+                "ending": each.ending.name.lower(),
+                "result": msgspec.json.decode(each.results[0]) if each.results else None,
+                "error": each.error or None,
+                "trace": each.trace or None,
+            }
+            for each in facts.attempts
         ]
         about = {"id": id_text(task_id), "state": facts.state, "handler": facts.handler, "queue": facts.queue}
-        return about | {"attempts": attempts}
+        return about | {
+            "key": facts.key or None,
+            "body": None if facts.batch is None else msgspec.json.decode(facts.batch.bodies[0]),
+            "priority": None if facts.batch is None else facts.batch.priority,
+            "submitted": time_text(facts.submitted_ms),
+            "due": time_text(facts.due_ms),
+            "node": facts.standing.node or None,
+            "attempts": attempts,
+        }
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)

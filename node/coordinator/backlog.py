@@ -5,6 +5,9 @@ No line may take all of the room, or the node would not even read the tasks that
 only as many tasks as there is room still unused (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches", IEEE/ACM Transactions on Networking 6 (2), 1998).
 
+Tasks that were submitted with a priority are a line for each priority. So the node finds them behind any number of
+other tasks of their handler.
+
 A line is *slow* if it has a limit, or its tasks are long or pulled. It may keep its room for days, so it gets much
 less, and an equal part for each partition. Thus the oldest tasks of all partitions are in memory.
 
@@ -32,10 +35,13 @@ from oncekeeper.node.coordinator.left_tasks import LeftLine
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import LineName, TaskSlice, is_delayed
+from oncekeeper.node.coordinator.slices import LineName, TaskSlice, is_delayed, line_name
 
 SLOW_PART = 16
 """A slow line gets 1 / SLOW_PART of the free room."""
+PRIORITY_PART = 256
+"""A line of tasks with a priority of their own gets at least 1 / PRIORITY_PART of all room. So the lines of all
+priorities of a handler cannot fill it."""
 SLOW_TASKS_MIN = 2  # of each partition: one is claimed, and the next one gets a place in the ledger's line
 OLD_MS = 86_400_000
 OLD_LOOKS = 288
@@ -93,7 +99,7 @@ class Backlog:
         """
         if self._partitions.queues:
             return self.store is not None and self._gate.limits_handler(line[1])
-        return self._gate.is_limited(*line) or self._lanes.is_slow(line[1])
+        return self._gate.is_limited(line[0], line[1]) or self._lanes.is_slow(line[1])
 
     def _share(self, line: LineName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the line may keep in memory, and how many it has."""
@@ -101,7 +107,8 @@ class Backlog:
         if self._overflows(line):
             share = unused // SLOW_PART // max(1, len(self._partitions))
             return max(SLOW_TASKS_MIN, share), counts.in_partition(line, partition)
-        return max(1, unused, self._settings.ready_max // SLOW_PART), counts.of(line)
+        part = SLOW_PART if line[2] is None else PRIORITY_PART
+        return max(1, unused, self._settings.ready_max // part), counts.of(line)
 
     def wanted(self, line: LineName, partition: int) -> int:
         """Returns how many tasks the line wants back from the log or the store; 0 while it has more than half of
@@ -139,7 +146,7 @@ class Backlog:
         left = self._partitions.left(partition).lines
         rooms: dict[LineName, int] = {}
         for piece in pieces:
-            line = piece.batch.queue, piece.batch.handler
+            line = line_name(piece.batch)
             if not _may_stay(piece):
                 yield piece
                 continue
@@ -172,7 +179,7 @@ class Backlog:
         taken: list[TaskSlice] = []
         for piece in pieces:
             low, high = max(first, piece.offset), min(last, piece.offset + piece.count)
-            if low >= high or (piece.batch.queue, piece.batch.handler) != line or not _may_stay(piece):
+            if low >= high or line_name(piece.batch) != line or not _may_stay(piece):
                 continue
             since_ms, count = piece.ready_ms, high - low
             if not self._is_old(since_ms):  # old tasks take no room, because they go to the store
@@ -193,7 +200,7 @@ class Backlog:
 
     def admit_due(self, piece: TaskSlice) -> bool:
         """Whether there is room for the bodies of tasks that were fetched from the store. Else they stay there."""
-        line = piece.batch.queue, piece.batch.handler
+        line = line_name(piece.batch)
         if not piece.weight:
             self._stored_bytes.pop(line, None)
         elif self._may_store and not self._bodies.takes(line, piece.partition):
@@ -206,7 +213,7 @@ class Backlog:
         """Divides tasks that may be claimed into those that wait in memory, and those that wait in the store."""
         if self._must_go(piece):
             return None, piece
-        line = piece.batch.queue, piece.batch.handler
+        line = line_name(piece.batch)
         # A piece that has a turn comes back from a claim that a limit has refused.
         if piece.turn is not None or not self._overflows(line) or not self._may_store:
             return piece, None

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.slices import LineName, TaskSlice
+from oncekeeper.node.coordinator.slices import LineName, TaskSlice, line_name
 
 LIGHT_BYTES = 1024
 PIECES_PER_MS = 100
@@ -46,7 +46,7 @@ class BodyRoom:
     def add(self, piece: TaskSlice) -> None:
         """Adds the bytes of the piece's whole batch, because a piece keeps that batch in memory."""
         if piece.weight:
-            line = piece.batch.queue, piece.batch.handler
+            line = line_name(piece.batch)
             self.total += piece.weight
             self._lines[line] += piece.weight
             self._places.add((line, piece.partition))

@@ -47,7 +47,14 @@ from oncekeeper.node.coordinator.due_queue import DueQueue, EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.left_tasks import LeftRows
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import ResumedTasks, is_look
-from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, is_delayed, share_out
+from oncekeeper.node.coordinator.slices import (
+    LineName,
+    SliceState,
+    TaskSlice,
+    is_delayed,
+    line_name,
+    share_out,
+)
 from oncekeeper.raft.ledger.commands import Outcome
 
 HAND_ON_MS = 2_000
@@ -203,7 +210,7 @@ class Delays:
         piece.enter(SliceState.STORING)
         if self._partitions.is_ours(piece):
             for row in _rows_of(piece):
-                self.left.leave((piece.batch.queue, piece.batch.handler), row)
+                self.left.leave(line_name(piece.batch), row)
 
     def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
         """Fetches rows that were left in the store, if their lines have room again. Waits until the rows of the

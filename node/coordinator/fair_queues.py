@@ -25,7 +25,7 @@ from collections.abc import Callable, Container, Iterator
 import msgspec
 
 from oncekeeper.log.delay_port import ENQUEUE, has_no_time
-from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, is_delayed
+from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, is_delayed, line_name
 from oncekeeper.raft.ledger.waiting_line import Turn
 
 PRIORITY_MS = 10_000
@@ -55,7 +55,7 @@ class _Queue(msgspec.Struct, eq=False):
 
 
 class LineCounts:
-    """How many tasks wait, by queue and handler, and by partition. The lanes of a node share one."""
+    """How many tasks wait, by LineName and by partition. The lanes of a node share one."""
 
     def __init__(self) -> None:
         self._counts: dict[LineName, dict[int, int]] = {}
@@ -67,7 +67,7 @@ class LineCounts:
         return bool(self._counts)
 
     def add(self, piece: TaskSlice, count: int) -> None:
-        name = piece.batch.queue, piece.batch.handler
+        name = line_name(piece.batch)
         counts = self._counts.get(name)
         if counts is None:
             counts = self._counts[name] = {}

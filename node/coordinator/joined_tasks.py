@@ -39,7 +39,7 @@ HEAVY_BYTES_MAX = 1 << 20
 """The limit for all bodies of a joined slice. It equals that of a row of the log, because one message to a worker
 may carry all of them."""
 
-_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate")
+_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority")
 
 
 class _Group(msgspec.Struct):

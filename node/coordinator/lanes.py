@@ -339,10 +339,11 @@ class Lanes:
         return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
-        info = self.info(piece)
-        self.of(piece).waiting.push(
-            piece, self._line(piece), now_ms, info.priority if info is not None else 0, since_ms
-        )
+        priority = piece.batch.priority
+        if priority is None:
+            info = self.info(piece)
+            priority = info.priority if info is not None else 0
+        self.of(piece).waiting.push(piece, self._line(piece), now_ms, priority, since_ms)
 
     def claims(self, paused: frozenset[str], gate: LimitGate, now_ms: int) -> Iterator[TaskSlice]:
         """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once."""

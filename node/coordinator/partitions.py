@@ -20,7 +20,7 @@ from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.left_tasks import LeftLine, LeftTasks
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice
+from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, line_name
 from oncekeeper.raft.ledger.commands import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
@@ -254,8 +254,8 @@ class Partitions:
 
     def leave(self, piece: TaskSlice) -> None:
         """Leaves tasks in the log that were just read. They are read again when their line needs them."""
-        partition, batch = self._owned[piece.partition], piece.batch
-        partition.left.leave((batch.queue, batch.handler), piece.offset, piece.count, piece.ready_ms)
+        partition = self._owned[piece.partition]
+        partition.left.leave(line_name(piece.batch), piece.offset, piece.count, piece.ready_ms)
         partition.offsets.settle(piece.offset, piece.count)
 
     def take_back(

@@ -11,8 +11,9 @@ because ``slice`` is a built-in of Python.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
+from operator import attrgetter
 from typing import ClassVar, Final, TypeVar
 
 import msgspec
@@ -23,8 +24,9 @@ from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.raft.ledger.commands import Span
 
 T = TypeVar("T")
-LineName = tuple[str, str]
-"""A queue and a handler."""
+LineName = tuple[str, str, int | None]
+"""A queue, a handler, and the priority with which the tasks were submitted."""
+line_name: Callable[[TaskBatch], LineName] = attrgetter("queue", "handler", "priority")
 
 
 class SliceState(Enum):

@@ -62,7 +62,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/tasks", "submit", submit.post_tasks, "submit", (409, 413, 503, 504),
           accepts=(WireMessage, submit.TasksBody)),
     Route("GET", "/v1/tasks", "list", search.get_tasks, "view"),
-    Route("GET", "/v1/tasks/{id}", "task", tasks.get_task, "view", (404,)),
+    Route("GET", "/v1/tasks/{id}", "task", tasks.get_task, "view submit", (404,)),
     Route("GET", "/v1/tasks/{id}/why", "why", tasks.get_why, "view", (404,)),
     Route("GET", "/v1/tasks/{id}/logs", "logs", tasks.get_logs, "view"),
     Route("GET", "/v1/tasks/{id}/tree", "tree", tasks.get_tree, "view", (404,)),

@@ -8,13 +8,14 @@ from enum import Enum
 from typing import Annotated, Any
 
 import msgspec
+from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeApi, fresh
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.http.requests import ActBody, EpochMs, LocalQuery, Query
+from oncekeeper.node.http.requests import ROLE, ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
@@ -22,6 +23,7 @@ from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
+from oncekeeper.task_info import UNGUESSABLE, error_class
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import state_name
 
@@ -52,6 +54,7 @@ class AttemptRow(msgspec.Struct, kw_only=True):
     ending: Annotated[str, one_of(Ending)]
     result: Any
     error: str | None
+    error_class: Annotated[str | None, Meta(description="the full path of the exception's class")]
     trace: str | None
     cause: Annotated[str | None, Meta(description="of a failure, as in /v1/errors")]
     result_left_out: LeftOut | UnsetType = UNSET
@@ -81,6 +84,7 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     key: str | None
     body: Any
     ttr_ms: int | None
+    priority: Annotated[int | None, Meta(description="null: the handler's own")]
     traceparent: str | None
     due: str | None
     submitted: str | None
@@ -107,12 +111,43 @@ class WhyQuery(Query):
     value_bytes: Annotated[int, Meta(ge=0, description="a longer body or result is null; 0: no limit")] = 0
 
 
-async def get_task(node: NodeApi, id: TaskId, query: LocalQuery) -> TaskAnswer | TaskHistory:
+async def get_task(
+    node: NodeApi, id: TaskId, query: LocalQuery, request: web.Request
+) -> TaskAnswer | TaskHistory:
     """One task
 
-    The answer has its message, state, places in the log and attempts, and the decisions about it.
+    The answer has its message, state, places in the log and attempts, and the decisions about it. The role
+    `submit` gets only [a part](../operate/security.md#roles) of that.
     """
-    return await local_history(node, id) if query.local else view(await gather(node, id))
+    if request[ROLE] != "submit":
+        return await local_history(node, id) if query.local else view(await gather(node, id))
+    if query.local:
+        raise ApiError(403, "the role of this token is submit; local needs view or admin", "local")
+    return for_submitter(view(await gather(node, id)), has_keys=bool(node.ring.ids))
+
+
+def for_submitter(whole: TaskAnswer, has_keys: bool) -> TaskAnswer:
+    """Returns what a submitter's token may read. ``has_keys``: whether the cluster has keys for encryption.
+
+    Most ids can be guessed, so the token can ask about the tasks of all other submitters. It gets no arguments, and
+    no texts that may quote them. The answer is built anew, so that a new field is not shown by mistake."""
+    is_open = (whole.key or "").startswith(UNGUESSABLE) and not has_keys
+    attempts = [
+        AttemptRow(
+            attempt=row.attempt, fence=row.fence, node=row.node, claimed=row.claimed, started=row.started,
+            ended=row.ended, ending=row.ending, result=row.result, error_class=row.error_class, cause=None,
+            error=row.error if is_open else None, trace=row.trace if is_open else None,
+        )
+        for row in whole.attempts
+    ]  # fmt: skip
+    return TaskAnswer(
+        id=whole.id, state=whole.state, queue=whole.queue, handler=whole.handler,
+        key=whole.key if is_open else None, body=whole.body if is_open else None, ttr_ms=whole.ttr_ms,
+        priority=whole.priority, traceparent=None, due=whole.due, submitted=whole.submitted, submitted_by=None,
+        attempt=whole.attempt, fence=whole.fence, node=whole.node, due_in_ms=whole.due_in_ms, held=whole.held,
+        log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
+        unreachable=whole.unreachable, stale=whole.stale,
+    )  # fmt: skip
 
 
 async def get_why(node: NodeApi, id: TaskId, query: WhyQuery) -> TaskAnswer:
@@ -143,6 +178,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         id=id_text(facts.id), state=facts.state, queue=facts.queue or None, handler=handler or None,
         key=facts.key or None, body=msgspec.Raw(batch.bodies[0]) if batch is not None else None,
         ttr_ms=batch.ttr_ms if batch is not None else None,
+        priority=batch.priority if batch is not None else None,
         traceparent=(batch.traceparent or None) if batch is not None else None, due=when(facts.due_ms),
         submitted=when(facts.submitted_ms), submitted_by=facts.submitted_by or None,
         attempt=standing.attempt or None, fence=standing.fence or None, node=standing.node or None,
@@ -162,6 +198,7 @@ def _attempt_row(attempt: Attempt) -> AttemptRow:
         attempt=attempt.attempt, fence=attempt.fence, node=attempt.node, claimed=when(attempt.claimed_ms),
         started=when(attempt.started_ms), ended=when(attempt.ended_ms), ending=attempt.ending.name.lower(),
         result=msgspec.Raw(attempt.results[0]) if attempt.results else None, error=attempt.error or None,
+        error_class=error_class(attempt.error, attempt.trace),
         trace=attempt.trace or None, cause=attempt.cause.id if attempt.cause is not None else None,
     )  # fmt: skip
 

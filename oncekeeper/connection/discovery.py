@@ -30,6 +30,7 @@ CA_INLINE = "base64:"
 machine needs no file of the cluster."""
 DIRECTORY_DEFAULT = "oncekeeper-data"
 SECRET_BYTES = 32
+_URL = re.compile(r"""[\s"']*[A-Za-z][\w+.-]+(?::[\w+.-]+)?://""")  # also jdbc:postgresql://, and in quotes
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -111,6 +112,13 @@ def find_cluster(
     )
     if name.startswith(("http://", "https://")):
         return _by_addresses(name, _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE))
+    if (url := _URL.match(name)) is not None:
+        # Name only the scheme, because the rest may have a password.
+        raise NoCluster(
+            f"{CLUSTER_VARIABLE if given is None else 'cluster'} is a URL that begins with {url[0]}, but must be "
+            "the cluster's data directory, or the addresses of its nodes. `oncekeeper cluster env --role submit` "
+            "prints them. A program that has only your database needs neither: it submits with submit_in"
+        )
     return _by_directory(Path(name).expanduser().absolute())
 
 

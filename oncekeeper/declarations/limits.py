@@ -11,7 +11,6 @@ from oncekeeper.message.times import duration_ms
 COUNT_MAX = 1_000_000_000
 WINDOW_MS_MAX = 31 * 86_400_000
 WEIGHT_MAX = 1_000
-PRIORITY_MAX = 100
 _RATE = re.compile(r"([0-9]{1,10})\s*(?:/|per )\s*([0-9.]*)\s*([A-Za-z]+)")
 RATE_RULE = "must be a number of starts per time, such as 10/m, 100/s or 5/30s"
 

@@ -42,9 +42,12 @@ OPTIONS_BYTES_MAX = 1 << 20
 SUBMITTED_BY_CHARS_MAX = 1000
 KEY_TEXT_BYTES_MAX = 512
 TTR_MS_MAX = 7 * 24 * 3600 * 1000
-MESSAGE_VERSION = 2
-"""Messages with ``after`` have this version, all others version 1. A program that knows only version 1 would ignore
-``after`` and start such a task too early. So it refuses the message instead."""
+MESSAGE_VERSION = 3
+"""The newest version. It has the field ``priority``, which we read but never write: see _PRIORITY_FOLLOWS."""
+_AFTER_VERSION = 2
+"""We write messages with ``after`` in this version, all others in version 1. A program that knows only version 1
+would ignore ``after`` and start such a task too early. So it refuses the message instead."""
+PRIORITY_MAX = 100
 THENS = ("run", "enqueue")
 """What happens when a delayed task is due: it runs at once, or it goes to the end of its queue."""
 ENQUEUED = "enqueued"
@@ -64,6 +67,11 @@ _TRACESTATE = re.compile(f"[ -~]{{1,{TRACESTATE_CHARS_MAX}}}")
 _STATE_FOLLOWS = "\ttracestate="
 """A message has its ``tracestate`` at the end of ``submitted_by``. Release 0.1.0 would refuse a separate field,
 but it keeps this text, also when it writes the task again."""
+_PRIORITY_FOLLOWS = "\tpriority="
+"""We write a task's ``priority`` in the same way, before the ``tracestate``. A node of release 0.1.0 would make a
+dead letter of a newer message, and a program that writes to the log cannot know which releases will read it. This
+way such a node runs the task with the priority of its handler."""
+_PRIORITY = re.compile(r"0|-?(?:[1-9][0-9]?|100)")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
@@ -86,6 +94,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     after: Ids = Ids()  # these tasks start when all tasks in ``after`` are executed
     if_fails: str = ""  # one of IF_FAILS; "" means "wait"
     tracestate: str = ""
+    priority: int | None = None  # None: as the handler declares
 
 
 header_of = attrgetter(*Header.__struct_fields__)
@@ -153,6 +162,7 @@ class WireMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     submitted_by: str | None = None
     after: list[str] | None = None
     if_fails: str | None = None
+    priority: int | None = None
 
 
 class _Header(msgspec.Struct, kw_only=True):
@@ -175,6 +185,7 @@ class _Header(msgspec.Struct, kw_only=True):
     submitted_by: str | None = None
     after: list[str] | msgspec.UnsetType | None = msgspec.UNSET
     if_fails: str | msgspec.UnsetType | None = msgspec.UNSET
+    priority: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class _Row(_Header, kw_only=True):
@@ -317,7 +328,7 @@ def validate_message(
             )
         task_id = expected
     check_traceparent(wire.traceparent)
-    submitted_by, tracestate = _split_state(wire.submitted_by)
+    submitted_by, tracestate, priority = _split_by(wire.submitted_by, wire.priority)
     after = _parse_after(wire.after)
     if wire.after and _has(after, task_id):
         raise InvalidTask("after", "must not name the task itself: it would wait for ever")
@@ -335,6 +346,7 @@ def validate_message(
         submitted_ms=parse_time(wire.submitted, "submitted"),
         submitted_by=cut(submitted_by, SUBMITTED_BY_CHARS_MAX),
         tracestate=tracestate,
+        priority=priority,
         after=after,
         if_fails=check_after(wire.if_fails, bool(wire.after)),
     )
@@ -403,10 +415,29 @@ def check_tracestate(tracestate: str) -> None:
         raise InvalidTask("tracestate", f"must be at most {TRACESTATE_CHARS_MAX} printable ASCII characters")
 
 
-def _split_state(submitted_by: str | None) -> tuple[str, str]:
-    """Returns who submitted the task, and its ``tracestate``. An invalid tracestate stays in the first text."""
-    by, found, state = (submitted_by or "").rpartition(_STATE_FOLLOWS)
-    return (by, state) if found and _TRACESTATE.fullmatch(state) else (submitted_by or "", "")
+def check_priority(priority: object) -> int | None:
+    """Returns the priority as a plain number, None if it was left out. Raises InvalidTask."""
+    if priority is None or priority is msgspec.UNSET:
+        return None
+    if not isinstance(priority, int) or isinstance(priority, bool) or abs(priority) > PRIORITY_MAX:
+        rule = f"must be a whole number from {-PRIORITY_MAX} to {PRIORITY_MAX}, not {cut(repr(priority), 40)}"
+        raise InvalidTask("priority", rule)
+    return int(priority)
+
+
+def _split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None]:
+    """Returns who submitted the task, its ``tracestate``, and its priority. An invalid value stays in the first
+    text. ``priority``: the message's field, which goes before the text. Raises InvalidTask if that is wrong."""
+    by, state, given = submitted_by or "", "", check_priority(priority)
+    if "\t" not in by:
+        return by, state, given
+    before, found, text = by.rpartition(_STATE_FOLLOWS)
+    if found and _TRACESTATE.fullmatch(text):
+        by, state = before, text
+    before, found, text = by.rpartition(_PRIORITY_FOLLOWS)
+    if found and _PRIORITY.fullmatch(text):
+        return before, state, int(text) if given is None else given
+    return by, state, given
 
 
 def check_then(then: object) -> str:
@@ -527,6 +558,7 @@ def batch_of(messages: list[Message]) -> TaskBatch:
         submitted_ms=first.submitted_ms,
         submitted_by=first.submitted_by,
         tracestate=first.tracestate,
+        priority=first.priority,
         after=first.after,
         if_fails=first.if_fails,
     )
@@ -565,9 +597,13 @@ def encode_header(batch: TaskBatch) -> bytes:
 
 
 def _header(batch: TaskBatch) -> _Header:
-    by = batch.submitted_by + _STATE_FOLLOWS + batch.tracestate if batch.tracestate else batch.submitted_by
+    by = batch.submitted_by
+    if batch.priority is not None:
+        by += f"{_PRIORITY_FOLLOWS}{batch.priority}"
+    if batch.tracestate:
+        by += _STATE_FOLLOWS + batch.tracestate
     return _Header(
-        v=MESSAGE_VERSION if batch.after else 1,
+        v=_AFTER_VERSION if batch.after else 1,
         queue=batch.queue,
         handler=batch.handler,
         due=time_text(batch.due_ms),
@@ -652,9 +688,9 @@ def decode_single(raw: bytes) -> TaskBatch | None:
     submitted_ms = (row.submitted - _EPOCH) // _MS
     if not 0 < submitted_ms <= TIME_MS_MAX:
         return None
-    submitted_by, tracestate = row.submitted_by or "", ""
-    if _STATE_FOLLOWS in submitted_by:
-        submitted_by, tracestate = _split_state(submitted_by)
+    submitted_by, tracestate, priority = row.submitted_by or "", "", None
+    if "\t" in submitted_by:
+        submitted_by, tracestate, priority = _split_by(submitted_by)
     return TaskBatch(
         queue=row.queue,
         handler=row.handler,
@@ -667,6 +703,7 @@ def decode_single(raw: bytes) -> TaskBatch | None:
         submitted_ms=submitted_ms,
         submitted_by=submitted_by,
         tracestate=tracestate,
+        priority=priority,
     )
 
 
@@ -702,7 +739,7 @@ def _batch(row: _Header, bodies: tuple[bytes, ...]) -> TaskBatch:
         raise InvalidTask("bodies", f"{len(bodies)} bodies stand beside {len(ids)} ids")
     if keys and len(keys) != len(ids.keys):
         raise InvalidTask("keys", f"{len(keys)} keys stand beside {len(ids.keys)} keyed ids")
-    submitted_by, tracestate = _split_state(row.submitted_by)
+    submitted_by, tracestate, priority = _split_by(row.submitted_by, row.priority)
     return TaskBatch(
         queue=row.queue,
         handler=row.handler,
@@ -717,6 +754,7 @@ def _batch(row: _Header, bodies: tuple[bytes, ...]) -> TaskBatch:
         submitted_ms=parse_time(row.submitted, "submitted"),
         submitted_by=submitted_by,
         tracestate=tracestate,
+        priority=priority,
         after=_parse_after(row.after),
         if_fails=check_after(row.if_fails, bool(row.after)),
     )

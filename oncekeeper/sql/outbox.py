@@ -137,9 +137,10 @@ class DatabaseOutbox:
         if_fails: str = "",
         submitted_ms: int = 0,
         tracestate: str = "",
+        priority: int | None = None,
     ) -> None:
         """Inserts the task in the caller's transaction. Raises InvalidTask if no transaction has begun."""
-        values = self._values(entry, after, if_fails, submitted_ms, tracestate)
+        values = self._values(entry, after, if_fails, submitted_ms, tracestate, priority)
         if "\0" in values["task_key"]:
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
         if isinstance(transaction, sa.Connection):
@@ -211,6 +212,7 @@ class DatabaseOutbox:
                 batch.if_fails,
                 ours.wall_ms(),
                 batch.tracestate,
+                batch.priority,
             )
             for batch in batches
             if batch.keys
@@ -220,13 +222,19 @@ class DatabaseOutbox:
         return submitted
 
     def _values(
-        self, entry: Entry, after: Ids, if_fails: str, submitted_ms: int, tracestate: str
+        self,
+        entry: Entry,
+        after: Ids,
+        if_fails: str,
+        submitted_ms: int,
+        tracestate: str,
+        priority: int | None,
     ) -> dict[str, Any]:
         """Only the row of a task that may expire has the time of its submit. The other rows stay plain, and more of
         them share one write to the log."""
         handler = self._handlers.get(entry[1])
         may_expire = handler is None or handler.expires_ms
-        return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate)
+        return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate, priority)
 
     def _check(self, connection: sa.Connection) -> None:
         """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads."""

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from oncekeeper.handlers import Handler
 
 DEPENDENT = "+after"
-"""Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``. Their
-``body`` is a Dependent. So the table needs no new column. And nodes of older releases, which would start such a
-task too early, leave its row to newer ones."""
+"""Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate`` or a
+priority. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older releases, which would
+start such a task too early, leave its row to newer ones."""
 GROUP = "+group"
 """Follows the application's name in the rows of tasks that have their ids already, and no keys: a large group
 that a handler has submitted. Their ``body`` is a batch as the log has it, and their ``task_key`` the id of the
@@ -53,6 +53,7 @@ class Dependent(msgspec.Struct, omit_defaults=True):
     body: msgspec.Raw
     submitted_ms: _Time = 0
     tracestate: str = ""
+    priority: int | None = None
 
 
 Entry = tuple[str, str, str, str, str, int, int, str, str]
@@ -61,13 +62,18 @@ COLUMNS = ("app", "handler", "queue", "task_key", "body", "ttr_ms", "due_ms", "t
 
 
 def row_of(
-    entry: Entry, after: Ids, if_fails: str, submitted_ms: int = 0, tracestate: str = ""
+    entry: Entry,
+    after: Ids,
+    if_fails: str,
+    submitted_ms: int = 0,
+    tracestate: str = "",
+    priority: int | None = None,
 ) -> dict[str, Any]:
     """Returns the row of a task, by column. ``submitted_ms``: only for a task that expires."""
     values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
-    if after or submitted_ms or tracestate:
+    if after or submitted_ms or tracestate or priority is not None:
         body = msgspec.Raw(values["body"].encode())
-        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate)
+        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate, priority)
         values["app"] += DEPENDENT
         values["body"] = msgspec.json.encode(dependent).decode()
     return values
@@ -113,6 +119,7 @@ class _Shared(msgspec.Struct, frozen=True):
     if_fails: str
     submitted_ms: int
     tracestate: str
+    priority: int | None
 
 
 class _Task(msgspec.Struct):
@@ -149,11 +156,12 @@ def _task_of(row: Any) -> tuple[_Shared, _Task]:
     try:
         found = msgspec.convert(row, _Columns, from_attributes=True)
         body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
+        priority = None
         if found.app.endswith(DEPENDENT):
             dependent = msgspec.json.decode(body, type=Dependent)
             body, after, if_fails = bytes(dependent.body), parse_runs(dependent.after), dependent.if_fails
             submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
-            tracestate = dependent.tracestate
+            tracestate, priority = dependent.tracestate, dependent.priority
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "body")) from None
     except ValueError as error:
@@ -165,7 +173,7 @@ def _task_of(row: Any) -> tuple[_Shared, _Task]:
     check_traceparent(found.traceparent)
     options = found.handler, found.queue, found.ttr_ms, found.due_ms, found.then, found.traceparent
     shared = _Shared(
-        *options, check_number_after(after), if_fails, min(submitted_ms, TIME_MS_MAX), tracestate
+        *options, check_number_after(after), if_fails, min(submitted_ms, TIME_MS_MAX), tracestate, priority
     )
     return shared, _Task(found.number, found.task_key, body)
 

@@ -12,7 +12,7 @@ import msgspec
 from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
-from oncekeeper.message.envelope import check_after
+from oncekeeper.message.envelope import check_after, check_priority
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
 
 ONE_KEY = "is one key for many tasks: give keys=[...] to submit_many"
@@ -30,10 +30,11 @@ class SubmitOptions(TypedDict, total=False):
     after: Before | None
     if_fails: str | None
     submit_now: bool
+    priority: int | None
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The same, checked. ``queue=None`` and ``ttr_ms=0`` mean: as the handler declares it."""
+    """The same, checked. ``queue=None``, ``priority=None`` and ``ttr_ms=0`` mean: as the handler declares it."""
 
     key: str | None = None
     ttr_ms: int = 0
@@ -44,6 +45,7 @@ class Options(msgspec.Struct, frozen=True):
     after: Ids = NO_IDS
     if_fails: str = ""
     submit_now: bool = False
+    priority: int | None = None
 
     def when(self, now_ms: int) -> int:
         """Returns when a task that is submitted at ``now_ms`` is due, in milliseconds of the epoch; 0: at once."""
@@ -64,6 +66,7 @@ def checked(
     after: Before | None = None,
     if_fails: str | None = None,
     submit_now: bool = False,
+    priority: int | None = None,
 ) -> Options:
     """Raises InvalidTask for a wrong option. ``client`` returns the client that submits. It is called only with
     ``after``, whose tasks must belong to the same cluster."""
@@ -80,6 +83,7 @@ def checked(
         before,
         if_fails or "" if before else "",
         submit_now,
+        check_priority(priority),
     )
 
 

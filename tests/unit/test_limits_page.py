@@ -51,7 +51,7 @@ LIMITS: dict[str, int | str] = {
     "starts": "declarations.limits:COUNT_MAX",
     "the time in": "declarations.limits:WINDOW_MS_MAX",
     "the `weight`": "declarations.limits:WEIGHT_MAX",
-    "`priority`": "declarations.limits:PRIORITY_MAX",
+    "`priority`": "message.envelope:PRIORITY_MAX",
     "schedules": LedgerSettings().schedules_max,
     "the body of a schedule": LedgerSettings().schedule_bytes_max,
     "the wheels": "node.cluster.bundles:WHEELS_BYTES_MAX",

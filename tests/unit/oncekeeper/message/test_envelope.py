@@ -165,7 +165,9 @@ def test_a_key_makes_the_id() -> None:
 
 
 BAD: list[tuple[dict[str, Any], str, str]] = [
-    ({"v": 3}, "v", "understands 1 to 2, not 3"),
+    ({"v": 4}, "v", "understands 1 to 3, not 4"),
+    ({"priority": 101}, "priority", "from -100 to 100, not 101"),
+    ({"priority": "high"}, "priority", "expected int"),
     ({"after": ["x"]}, "after", "must be decimal digits"),
     ({"after": ["9-"]}, "after", "must be decimal digits"),
     ({"after": ["7"], "if_fails": "retry"}, "if_fails", "must be one of wait, cancel, run"),
