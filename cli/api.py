@@ -11,9 +11,9 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from oncekeeper.cli import digits
-from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError
+from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError, note
 from oncekeeper.connection.api_client import ApiClient, NoReply
-from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.connection.discovery import directory_above, find_cluster, tls_context
 from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
 from oncekeeper.node.cluster.addresses import Address
 
@@ -28,6 +28,15 @@ def directory_of(cluster: str | None) -> Path:
     if named.startswith(("http://", "https://")):
         raise BadUsage(f"cluster={named} names addresses; this command needs a data directory")
     return Path(named).expanduser().absolute()
+
+
+def named_or_above(cluster: str | None) -> str | None:
+    """Returns the cluster that the user has named. If there is none, and the current folder has no data directory,
+    returns the nearest one in its parents, and says so. Commands that make a cluster must not use this."""
+    if cluster or os.environ.get("ONCEKEEPER_CLUSTER") or (above := directory_above()) is None:
+        return cluster
+    note(f"using the cluster in {above}")
+    return str(above)
 
 
 def user_name() -> str:
@@ -130,7 +139,7 @@ def _refused(error: Refused) -> CliError:
 def connect(cluster: str | Path | None) -> Api:
     """Finds the cluster and its token, by name, environment or default. It sends nothing yet."""
     try:
-        found = find_cluster(cluster or None)
+        found = find_cluster(cluster or named_or_above(None))
         tls = tls_context(found.ca) if found.urls[0].startswith("https://") else None
     except NoCluster as error:
         raise CliError(str(error), UNREACHABLE) from None

@@ -10,7 +10,7 @@ from typing import Annotated
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli.access import environment
-from oncekeeper.cli.api import connect_directory, directory_of
+from oncekeeper.cli.api import connect_directory, directory_of, named_or_above
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.foreground import run_foreground
 from oncekeeper.cli.machines import files, init, invite, log_settings
@@ -27,7 +27,7 @@ from oncekeeper.cli.options import (
     seconds,
 )
 from oncekeeper.cli.output import DONE, FAILED, BadUsage, CliError, note, print_json, print_table, tell
-from oncekeeper.cli.preparing import prepare
+from oncekeeper.cli.preparing import app_named, prepare
 from oncekeeper.cli.starting import (
     POLL_S,
     bring_down,
@@ -70,6 +70,7 @@ HostOption = Annotated[
 
 @cluster_app.command("up")
 def up(
+    target: Annotated[str | None, Argument(metavar="[MODULE:APP]", help="The same as --app.")] = None,
     nodes: Annotated[int | None, Option(help="How many nodes; by default 3 in a new directory.")] = None,
     app: AppOption = None,
     app_dir: AppDirOption = None,
@@ -95,12 +96,17 @@ def up(
     """Start this machine's nodes, and create the cluster if there is none."""
     if console is None:
         console = sys.stdout.isatty() and not json
-    directory = directory_of(dir)
+    if target and app and target != app:
+        raise BadUsage(f"{target} and --app {app} name two applications")
+    if named := target or app:
+        app, app_dir = app_named(named, app_dir)
+    directory = directory_of(dir if app else named_or_above(dir))
     # Check this before anything is changed, because a running cluster must not get another application.
     lock = directory / "supervisor.lock"
     if is_held(lock):
         raise Locked(
-            f"the cluster in {directory} is up already (its supervisor is process {lock_holder(lock)})"
+            f"the cluster in {directory} is up already (its supervisor is process {lock_holder(lock)}). To "
+            "load new code: oncekeeper cluster restart"
         )
     copies = {"kafka_replication": kafka_replication, "kafka_acks": kafka_acks}
     given = log_settings(log, partitions, kafka_properties, **copies)
@@ -136,7 +142,7 @@ def down(
     json: JsonOption = False,
 ) -> int:
     """Let running tasks finish, and stop the nodes. Waiting tasks stay in the log."""
-    cluster = open_cluster(directory_of(dir))
+    cluster = open_cluster(directory_of(named_or_above(dir)))
     if timeout is None:
         # Wait longer than the supervisor does, so that the supervisor kills the nodes, and logs it.
         # The default is for a machine that has no node any more, but whose supervisor still runs.
@@ -169,7 +175,7 @@ def restart(
     """Restart this machine's nodes, for new code or settings."""
     from oncekeeper.cli.upgrading import replace_former_supervisor  # slow to import
 
-    cluster = open_cluster(directory_of(dir))
+    cluster = open_cluster(directory_of(named_or_above(dir)))
     replace_former_supervisor(cluster, timeout, ignore if json else say)
     groups = [(node,) for node in cluster.here] if rolling else [cluster.here]
     restart_groups(cluster, groups, timeout, ignore if json else say)
@@ -191,7 +197,9 @@ def upgrade(
     """Restart this machine's nodes with the installed release, one after the other, while tasks run."""
     from oncekeeper.cli.upgrading import upgrade_nodes  # slow to import
 
-    done = upgrade_nodes(open_cluster(directory_of(dir)), timeout, finish=finish, say=ignore if json else say)
+    done = upgrade_nodes(
+        open_cluster(directory_of(named_or_above(dir))), timeout, finish=finish, say=ignore if json else say
+    )
     if json:
         print_json(done)
 
@@ -267,7 +275,7 @@ def start(
     json: JsonOption = False,
 ) -> None:
     """Start one node that is down."""
-    cluster = open_cluster(directory_of(dir))
+    cluster = open_cluster(directory_of(named_or_above(dir)))
     refuse_elsewhere(cluster, node)
     process = start_node(cluster, node)
     api = connect_directory(cluster.dir)
@@ -309,7 +317,7 @@ def show(
 ) -> None:
     """Check a node's settings, and show each value and where it came from."""
     if config is None:
-        cluster = open_cluster(directory_of(dir))
+        cluster = open_cluster(directory_of(named_or_above(dir)))
         node = node or next(iter(cluster.here or cluster.peers))
         refuse_elsewhere(cluster, node)
         config = cluster.config_path(node)

@@ -18,6 +18,7 @@ from oncekeeper.cli.starting import OTHERS_GO_ON, do_others_suffice, is_ready, n
 from oncekeeper.cli.status import STATES
 from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, was_removed
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, Event, Supervisor
+from oncekeeper.text.words import counted, state_name
 
 LOOK_S = 0.5
 
@@ -132,8 +133,8 @@ class Foreground:
     def _announce(self, rows: list[dict[str, Any]]) -> None:
         if self._as_json:
             print_json({"dir": str(self._cluster.dir), "app": self._cluster.app, "nodes": rows})
-        up = sum(bool(row.get("up")) for row in rows)
-        self._say(f"{up} nodes run {self._cluster.app}; data in {self._cluster.dir}; Ctrl-C stops them")
+        up = counted(sum(bool(row.get("up")) for row in rows), "node runs", "nodes run")
+        self._say(f"{up} {self._cluster.app}; data in {self._cluster.dir}; Ctrl-C stops the cluster")
 
     def _say(self, text: str) -> None:
         if self._as_json:
@@ -167,7 +168,9 @@ def _picture(rows: list[dict[str, Any]], counts: dict[str, int]) -> Any:
         for row in rows
     ]
     table = table_of(("node", "pid", "role", "takes work", "running", "settled"), cells)
-    table.caption = "  ".join(f"{state} {counts[state]:,}" for state in STATES if counts.get(state))
+    table.caption = "  ".join(
+        f"{state_name(state)} {counts[state]:,}" for state in STATES if counts.get(state)
+    )
     return table
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, BinaryIO
 import msgspec
 from typer import Option
 
-from oncekeeper.cli.api import directory_of
+from oncekeeper.cli.api import directory_of, named_or_above
 from oncekeeper.cli.options import DirOption
 from oncekeeper.cli.output import DONE, CliError, console, note, one_line, print_json, printable
 from oncekeeper.node.cluster.directory import open_cluster
@@ -36,7 +36,7 @@ def logs(
     json: RawOption = False,
 ) -> int:
     """Show what this machine's nodes log, and what handlers print."""
-    cluster = open_cluster(directory_of(dir))
+    cluster = open_cluster(directory_of(named_or_above(dir)))
     files = [TailedLog(cluster.node_dir(node) / "node.log") for node in cluster.here]
     if not any(file.path.exists() for file in files):
         raise CliError(

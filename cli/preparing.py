@@ -58,6 +58,23 @@ def as_named(app_dir: Path | None) -> Path:
     return shortened if shortened.resolve() == path.resolve() else path.resolve()  # ".." may follow a link
 
 
+def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
+    """Returns MODULE:APP and the module's directory. ``typed`` may also name a file in place of the module, and may
+    leave out the usual name "app"."""
+    module, _, name = typed.partition(":")
+    if module.endswith(".py"):
+        start = app_dir or Path()
+        if not (file := start / module).is_file():
+            raise BadUsage(f"app={typed}: there is no file {file.absolute()}")
+        folder, parts = file.absolute().parent, [] if file.stem == "__init__" else [file.stem]
+        while (folder / "__init__.py").exists():
+            folder, parts = folder.parent, [folder.name, *parts]
+        module, app_dir = ".".join(parts), app_dir if folder == start.absolute() else folder
+    elif ":" in typed or not all(part.isidentifier() for part in module.split(".")):
+        return typed, app_dir
+    return f"{module}:{name or 'app'}", app_dir
+
+
 def check_application(app: str, app_dir: Path) -> None:
     """Imports the application in a process of its own. Raises CliError if that fails,
     before anything is started."""

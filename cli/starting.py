@@ -27,6 +27,7 @@ from oncekeeper.node.cluster.supervisor import (
     start_supervisor,
 )
 from oncekeeper.node.cluster.tls import load_tls
+from oncekeeper.text.words import counted
 
 POLL_S = 0.05
 ELSEWHERE_S = 15.0
@@ -201,7 +202,9 @@ def print_up(cluster: ClusterDirectory, rows: list[dict[str, Any]], as_json: boo
         print_json({"dir": str(cluster.dir), "app": cluster.app, "nodes": rows})
         return
     print_nodes(rows)
-    print(f"\n{sum(map(_is_up, rows))} nodes run {cluster.app}; data in {cluster.dir}")
+    print(
+        f"\n{counted(sum(map(_is_up, rows)), 'node runs', 'nodes run')} {cluster.app}; data in {cluster.dir}"
+    )
 
 
 def report_running(cluster: ClusterDirectory, as_json: bool) -> None:

@@ -38,6 +38,7 @@ from oncekeeper.message.envelope import TaskBatch, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.together import Together
+from oncekeeper.text import hints
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
@@ -267,6 +268,7 @@ class Task(Submitter[P, R]):
         task at once, instead of when the handler has returned. So the task exists even if the handler raises, and
         another attempt submits another task. ``priority``: from -100 to 100, in place of the handler's.
         """
+        hints.check_option_names(self.name, options, SubmitOptions.__optional_keys__, hints.SUBMIT_OPTIONS)
         try:
             found = checked(lambda: self._app.client, **options)
             queue = self.handler.queue if found.queue is None else found.queue
@@ -309,6 +311,11 @@ class Task(Submitter[P, R]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
+
+    if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
+
+        def __getattr__(self, name: str) -> object:
+            return hints.missing_attribute(self, name, hints.TASK_ATTRIBUTES)
 
 
 class SyncTask(Task[P, R]):
@@ -360,7 +367,8 @@ class App:
         except ValueError as error:
             raise InvalidHandler(f"App {name}: {error}") from None
         if unknown := sorted(defaults.keys() - Defaults.__optional_keys__):
-            raise TypeError(f"App {name}: {unknown[0]} is no option that all tasks can share")
+            hint = f"; {hints.HANDLER_OPTIONS[unknown[0]]}" if unknown[0] in hints.HANDLER_OPTIONS else ""
+            raise TypeError(f"App {name}: {unknown[0]} is no option that all tasks can share{hint}")
         self._defaults = defaults
         # Refuse wrong defaults here, and not at the first task.
         self._make(name, lambda: None, {})
@@ -463,6 +471,8 @@ class App:
         return name
 
     def _make(self, name: str, function: Callable[..., Any], options: Mapping[str, Any]) -> Handler:
+        named = [option for option, value in options.items() if value is not None]
+        hints.check_option_names(name, named, TaskOptions.__optional_keys__, hints.HANDLER_OPTIONS)
         given = [*self._defaults.items(), *options.items()]
         try:
             handler = Handler(

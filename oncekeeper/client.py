@@ -68,7 +68,8 @@ from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
-from oncekeeper.text.cutting import cut, listed
+from oncekeeper.text.cutting import cut
+from oncekeeper.text.hints import not_registered
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
@@ -269,8 +270,7 @@ class Client(TaskQueries, OwnedWrites):
             if not self._queues:
                 raise ClusterUnreachable("the workers have not told yet which handlers the application has")
         if handler not in self._queues:
-            names = listed(sorted(self._queues), 50)
-            raise InvalidTask("handler", f"{handler!r} is not registered; the application has: {names}")
+            raise InvalidTask("handler", not_registered(handler, self._queues))
         return self._queues[handler]
 
     def send(self, handler: str, bodies: Sequence[bytes], **options: Any) -> Ids:

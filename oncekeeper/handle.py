@@ -7,12 +7,13 @@ import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
 from oncekeeper.message.envelope import check_number_after
 from oncekeeper.submits.owned import owned_here
+from oncekeeper.text import hints
 
 if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress
@@ -24,6 +25,7 @@ D = TypeVar("D")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _RAISE: Any = object()
+State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
 
 
 class TaskClient(Protocol):
@@ -66,11 +68,11 @@ class Handle(Generic[R_co]):
     def id(self) -> str:
         return id_text(self.task_id)
 
-    def status(self) -> str:
+    def status(self) -> State:
         """Returns "waiting", "delayed", "running", "suspect", "executed", "dead" or "cancelled"."""
-        return str(self._asked().task(self.task_id)["state"])
+        return cast(State, self._asked().task(self.task_id)["state"])
 
-    async def status_async(self) -> str:
+    async def status_async(self) -> State:
         return await _in_thread(self.status)
 
     def info(self) -> TaskInfo:
@@ -135,17 +137,17 @@ class Handle(Generic[R_co]):
             return None
         raise lost
 
-    def cancel(self, *, running: bool = False) -> str:
+    def cancel(self, *, running: bool = False) -> State:
         """Cancels the task before it starts, and returns its new state. Raises Refused if it has ended, is running,
-        or is a suspect.
+        or is in doubt.
 
         ``running``: stop it also if it is running. Then the new state may be "suspect", because nobody knows yet
         whether it took effect, or "running", because it cannot be stopped yet without harm to other tasks. In both
         cases it will not run again by itself.
         """
-        return self._asked().cancel(self.task_id, running)
+        return cast(State, self._asked().cancel(self.task_id, running))
 
-    async def cancel_async(self, *, running: bool = False) -> str:
+    async def cancel_async(self, *, running: bool = False) -> State:
         return await _in_thread(lambda: self.cancel(running=running))
 
     def progress(self) -> TaskProgress | None:
@@ -168,11 +170,11 @@ class Handle(Generic[R_co]):
     async def reschedule_async(self, *, delay: Delay | None = None, due: datetime | None = None) -> datetime:
         return await _in_thread(lambda: self.reschedule(delay=delay, due=due))
 
-    def retry(self) -> str:
+    def retry(self) -> State:
         """Runs a dead or cancelled task again, and returns its new state."""
-        return self._asked().retry(self.task_id)
+        return cast(State, self._asked().retry(self.task_id))
 
-    async def retry_async(self) -> str:
+    async def retry_async(self) -> State:
         return await _in_thread(self.retry)
 
     def why(self) -> dict[str, Any]:
@@ -190,6 +192,11 @@ class Handle(Generic[R_co]):
 
     def __repr__(self) -> str:
         return f"<Handle {self.id}>"
+
+    if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
+
+        def __getattr__(self, name: str) -> object:
+            return hints.missing_attribute(self, name, hints.HANDLE_ATTRIBUTES)
 
 
 class Handles(Sequence[Handle[R]]):

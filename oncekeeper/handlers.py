@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, suppress
 from contextvars import Token
 from functools import cached_property, wraps
 from types import TracebackType
-from typing import Any, Protocol, TypedDict, runtime_checkable
+from typing import Any, Literal, Protocol, TypedDict, get_args, runtime_checkable
 
 import msgspec
 
@@ -34,9 +34,10 @@ from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check
 from oncekeeper.text.units import DURATION_RULE, Duration, duration_ms, size_bytes
 
-KINDS = ("io", "cpu", "pulled")
-LENGTHS = ("short", "long")
-POLICIES = ("rerun", "check", "skip", "hold")
+Kind = Literal["io", "cpu", "pulled"]
+Length = Literal["short", "long"]
+Policy = Literal["rerun", "check", "skip", "hold"]
+KINDS, LENGTHS, POLICIES = get_args(Kind), get_args(Length), get_args(Policy)
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
 MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 16 * 1000**2, 1024 * 1000**3
@@ -86,7 +87,7 @@ class Defaults(TypedDict, total=False):
     retry_delay_max: Duration | None
     retry_on: Exceptions | None
     give_up_on: Exceptions | None
-    on_doubt: str | CheckStrategy | None
+    on_doubt: Policy | CheckStrategy | None
     queue: str | None
     keep_types: bool | None
 
@@ -95,11 +96,11 @@ class TaskOptions(Defaults, total=False):
     """All options of ``App.task``."""
 
     name: str | None
-    kind: str | None
-    length: str
+    kind: Kind | None
+    length: Length
     schedule: str | Every | None
     tz: str
-    catch_up: str
+    catch_up: Literal["none", "latest", "all"]
     priority: int
     concurrency: int | None
     rate: str | None

@@ -25,7 +25,7 @@ from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, ba
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
-from oncekeeper.text.cutting import listed
+from oncekeeper.text.hints import not_registered
 
 BLOCK_IDS = 4096
 PROPOSE_MS = 5000
@@ -138,9 +138,7 @@ def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool) -> N
         raise Unavailable("this node's workers have not told yet which handlers the application has")
     for at, message in enumerate(messages):
         if message.handler not in known:
-            names = listed(sorted(known), 50)
-            rule = f"{message.handler!r} is not registered; the application has: {names}"
-            raise wrong_field(at, bulk, "handler", rule)
+            raise wrong_field(at, bulk, "handler", not_registered(message.handler, known))
 
 
 async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:

@@ -139,12 +139,13 @@ class SessionKeeper:
             await asyncio.wait({asking}, timeout=LEAVE_LOOK_S)
         if not asking.done():
             asking.cancel()
-            _log.warning("the session could not be closed, it will lapse: no majority of voters is linked")
+            _log.info("no majority is left to close this node's session; it will lapse, which does no harm")
             return
         try:
             asking.result()
         except (Unavailable, OutcomeUnknown) as error:
-            _log.warning("the session could not be closed, it will lapse: %s", error)
+            # This is usual if the whole cluster stops. Shutdown warns by itself if tasks are left unsettled.
+            _log.info("this node's session was not closed, and will lapse: %s", error)
 
     def _join_command(self) -> Join:
         config = self._config

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import http.client
 import io
+import os
 import re
 import socket
 import ssl
@@ -92,7 +93,7 @@ class ApiClient:
         node can serve it; its ``maybe`` is set if a node may have carried out the request.
         """
         failures: list[str] = []
-        maybe = False
+        maybe, refusals = False, 0
         # Read it once: if another thread changed it between two turns, a node would be skipped.
         first, count = self._first, len(self.addresses)
         at_first_s = min(connect_s, SILENT_S) if count > 1 else connect_s
@@ -109,6 +110,7 @@ class ApiClient:
                     turns.append((number, connect_s))
                     continue
                 maybe |= error.was_sent
+                refusals += isinstance(error.cause, ConnectionRefusedError)
                 failures.append(f"{node}: {error}{self._hint(error.cause)}")
                 continue
             try:
@@ -135,7 +137,15 @@ class ApiClient:
                 )
                 answer["unknown"] = True
             raise refused(text, reply.status, answer.get("field"), answer)
-        unreachable = ClusterUnreachable(f"no node of {self._name} can serve this ({'; '.join(failures)})")
+        text = f"no node of {self._name} can serve this ({'; '.join(failures)})"
+        if refusals == count and os.path.isabs(self._name):
+            text = f"the cluster in {self._name} is stopped. To start it: oncekeeper cluster up"
+        elif refusals == count:
+            text = (
+                f"no node of {self._name} can serve this: each refuses the connection. The cluster is stopped, "
+                "or its addresses are others"
+            )
+        unreachable = ClusterUnreachable(text)
         unreachable.maybe = maybe
         raise unreachable
 

@@ -7,6 +7,7 @@ import hashlib
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -119,7 +120,27 @@ def find_cluster(
             "the cluster's data directory, or the addresses of its nodes. `oncekeeper cluster env --role submit` "
             "prints them. A program that has only your database needs neither: it submits with submit_in"
         )
+    if given is None and name == DIRECTORY_DEFAULT and (above := directory_above()) is not None:
+        # Only name it. It may be another project's cluster, in which this program's tasks would never run.
+        raise NoCluster(
+            f"there is no cluster in {Path.cwd()}, but there is one in {above}: run the program in "
+            f"{above.parent}, or set {CLUSTER_VARIABLE}={above}"
+        )
     return _by_directory(Path(name).expanduser().absolute())
+
+
+def directory_above() -> Path | None:
+    """Returns the nearest data directory of this user in a parent of the current folder. Returns None if there is
+    none, or if the current folder has one itself."""
+    if os.path.lexists(DIRECTORY_DEFAULT):
+        return None
+    for folder in Path.cwd().parents:
+        with suppress(OSError):
+            # Anybody may make such a directory in /tmp, and would then get our tasks.
+            owner = (folder / DIRECTORY_DEFAULT / "cluster.json").stat().st_uid
+            if not hasattr(os, "geteuid") or owner == os.geteuid():
+                return folder / DIRECTORY_DEFAULT
+    return None
 
 
 def _variable(environ: Mapping[str, str], name: str) -> str:
@@ -207,7 +228,7 @@ def _by_directory(directory: Path) -> Cluster:
     except (FileNotFoundError, NotADirectoryError) as error:
         raise NoCluster(
             f"{error.filename} does not exist: name a cluster (its directory or addresses) by --cluster or "
-            f"{CLUSTER_VARIABLE}, or make one with `oncekeeper cluster up`"
+            f"{CLUSTER_VARIABLE}, or make one with `oncekeeper dev MODULE` or `oncekeeper cluster up`"
         ) from None
     except OSError as error:
         raise NoCluster(f"{error.filename}: {error.strerror}") from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from datetime import datetime
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 import msgspec
 
@@ -26,9 +26,9 @@ class SubmitOptions(TypedDict, total=False):
     queue: str | None
     delay: Delay | None
     due: datetime | str | None
-    then: str | None
+    then: Literal["run", "enqueue"] | None
     after: Before | None
-    if_fails: str | None
+    if_fails: Literal["wait", "cancel", "run"] | None
     submit_now: bool
     priority: int | None
 

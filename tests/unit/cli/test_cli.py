@@ -161,7 +161,7 @@ def test_a_cluster_whose_nodes_are_down_is_unreachable(asking, tmp_path):
     create(tmp_path / "oncekeeper-data", nodes=3, app="shop:app", app_dir=tmp_path)
     code, document, _ = asking("nodes")
     assert code == 3
-    assert "no node of" in document["error"]
+    assert "is stopped" in document["error"]
 
 
 def test_a_directory_gives_the_token(asking, tmp_path):
@@ -239,7 +239,7 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
         (["wait"], "--idle is missing"),
         (["demo", "--orders", "3"], "orders=3 must be from 100"),
         (["cluster", "up"], "app is missing"),
-        (["cluster", "up", "--app", "shop"], "app='shop' must be MODULE:APP"),
+        (["cluster", "up", "--app", "shop:"], "app='shop:' must be MODULE:APP"),
     ],
 )
 def test_bad_usage_ends_with_2_and_names_what_is_wrong(asking, arguments, message):

@@ -1,0 +1,88 @@
+"""Each usual first mistake gets a message that names the remedy."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from oncekeeper import App, Client, Handle, NoCluster
+from oncekeeper.cli.output import BadUsage
+from oncekeeper.cli.preparing import app_named
+from oncekeeper.node.cluster.directory import create
+from oncekeeper.text.hints import RESTART, not_registered
+from tests.support.cli_shop import oncekeeper
+
+
+def send() -> None: ...
+
+
+@pytest.fixture
+def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The data directory of a cluster that does not run, above the current folder."""
+    monkeypatch.delenv("ONCEKEEPER_CLUSTER", raising=False)
+    (tmp_path / "below").mkdir()
+    monkeypatch.chdir(tmp_path / "below")
+    return create(
+        tmp_path / "oncekeeper-data", nodes=3, app="m:a", app_dir=tmp_path, tls=False, http_tls=False
+    ).dir
+
+
+def test_a_command_in_a_subfolder_finds_the_cluster_and_says_that_it_is_stopped(stopped: Path) -> None:
+    assert oncekeeper(Path.cwd(), "status", expect=3) == {
+        "error": f"the cluster in {stopped} is stopped. To start it: oncekeeper cluster up"
+    }
+
+
+def test_a_program_in_a_subfolder_is_only_told_of_the_cluster_above(stopped: Path) -> None:
+    with pytest.raises(NoCluster, match=f"or set ONCEKEEPER_CLUSTER={stopped}$"):
+        Client()
+
+
+def test_the_cluster_of_another_user_above_is_not_used(
+    stopped: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: stopped.stat().st_uid + 1)
+    assert (
+        "below/oncekeeper-data/cluster.json does not exist"
+        in oncekeeper(Path.cwd(), "status", expect=3)["error"]
+    )
+
+
+def test_habits_from_celery_and_typing_errors_are_told_what_to_write(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    app: Any = App("shop")
+    task = app.task(send)
+    mistakes = {
+        "shop.send: max_retries is no option; write retries=": lambda: app.task(max_retries=3)(send),
+        "shop.send: retrys is no option; did you mean retries?": lambda: app.task(retrys=3)(send),
+        "shop.send: countdown is no option; write delay=": lambda: task.options(countdown=5),
+        "<Task shop.send> has no delay: call submit(...) with the same arguments": lambda: task.delay(),
+        "<Handle 7> has no get: call result()": lambda: Handle(app, 7).get(),
+        "'SyncTask' object has no attribute 'colour'": lambda: task.colour,
+    }
+    for text, mistake in mistakes.items():
+        with pytest.raises((TypeError, AttributeError)) as raised:
+            mistake()
+        sys.__excepthook__(raised.type, raised.value, raised.tb)  # it may add a suggestion of Python's
+        assert capsys.readouterr().err.endswith(f"Error: {text}\n")
+
+
+@pytest.mark.parametrize(("typed", "question"), [("send", " Did you mean shop.send?"), ("shop.pay", "")])
+def test_an_unknown_handler_suggests_a_similar_one_and_a_restart(typed: str, question: str) -> None:
+    assert not_registered(typed, ["shop.send"]).endswith(f"has: shop.send.{question} {RESTART}")
+
+
+def test_an_application_may_be_named_by_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "src/shop").mkdir(parents=True)
+    for file in ("letters.py", "src/shop/__init__.py", "src/shop/tasks.py"):
+        (tmp_path / file).touch()
+    for typed in ("letters", "letters.py", "./letters.py:app", "letters:app"):
+        assert app_named(typed, None) == ("letters:app", None)
+    assert app_named("src/shop/tasks.py:main", None) == ("shop.tasks:main", tmp_path / "src")
+    with pytest.raises(BadUsage, match="there is no file"):
+        app_named("leters.py", None)
