@@ -20,7 +20,7 @@ from oncekeeper.client import Client, Stored
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include
-from oncekeeper.declarations.limits import QueueLimit, queue_limit
+from oncekeeper.declarations.limits import QueueLimit, queue_limit, threads_of
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
     ApplicationError,
@@ -354,16 +354,21 @@ class App:
         include: Iterable[str] = (),
         outbox: Engine | AsyncEngine | str | None = None,
         submit_now: bool = False,
+        threads: int | Callable[[], int | None] | None = None,
         **defaults: Unpack[Defaults],
     ) -> None:
         """``outbox``: the database in whose transactions ``submit_in`` submits tasks, as an engine or URL.
-        ``submit_now``: whether all handlers submit their tasks at once, instead of when they have returned."""
+        ``submit_now``: whether all handlers submit their tasks at once, instead of when they have returned.
+        ``threads``: how many tasks a node runs on threads at once, at most, in all its worker processes together.
+        It may be a function, which each worker calls after ``worker_start``. None: only ``io_threads`` limits them.
+        """
         try:
             check_options(name, "default", 0, None)
         except InvalidTask as error:
             raise InvalidHandler(f"App name: {error.rule}") from None
         try:
             self.include = check_include(include)
+            self.threads = threads if callable(threads) else threads_of(threads) or None
         except ValueError as error:
             raise InvalidHandler(f"App {name}: {error}") from None
         if unknown := sorted(defaults.keys() - Defaults.__optional_keys__):
@@ -385,6 +390,7 @@ class App:
         self.queues: dict[str, QueueLimit] = {}
         self.start_hooks: list[Hook] = []
         self.stop_hooks: list[Hook] = []
+        self.thread_stop_hooks: list[Hook] = []
         self._middleware: list[Middleware] = []
         self._cluster = cluster
         self._clients: dict[str, Client] = {}  # one at most
@@ -406,7 +412,8 @@ class App:
         (docs/guides/flow.md).
         ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it. ``ttr``:
         time to run. A task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp, a coroutine is
-        cancelled, and a cpu worker is killed. ``retries``: how often a task is tried again after its handler
+        cancelled, and a cpu worker is killed. "none": no limit.
+        ``retries``: how often a task is tried again after its handler
         raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
         ``on_doubt``: what happens with a task whose process died, so that it may or may not have taken effect.
@@ -550,6 +557,14 @@ class App:
         A worker that was killed cannot call it, so do not rely on it for essential work.
         """
         self.stop_hooks.append(function)
+        return function
+
+    def thread_stop(self, function: H) -> H:
+        """Decorator: calls ``function`` on a thread for handlers, before the thread ends because it is not
+        needed. It can close what the thread has opened for itself, such as a connection to a database."""
+        if is_async(function):
+            raise InvalidHandler(f"thread_stop: {_place(function)} must not be async: nothing would await it")
+        self.thread_stop_hooks.append(function)
         return function
 
     def verify(self) -> None:

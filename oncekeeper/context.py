@@ -108,6 +108,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
 ATTEMPT = "_attempt"
 """The key of the RunningAttempt in the ``__dict__`` of a CurrentTask. It is not a field, so a task is still plain
 data that can be compared, encoded and pickled."""
+CALL = "_call"
+"""Another such key: a function that names arguments, and the task's arguments as the worker has decoded them."""
 
 
 class TasksBefore(msgspec.Struct, frozen=True):
@@ -170,6 +172,15 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     def id_text(self) -> str:
         """The id as the command line shows it."""
         return id_text(self.id)
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The task's arguments by name, with the defaults of those that were left out. They are the objects that
+        the handler gets, so they show what it has changed in them."""
+        if (call := self.__dict__.get(CALL)) is None:
+            raise OncekeeperError("arguments has an answer only for a task that a worker has run")
+        by_name: Callable[[object], dict[str, Any]] = call[0]
+        return by_name(call[1])
 
     def extend(self, duration: Duration) -> None:
         """Extends the time to run, so that it ends no earlier than `duration` from now (seconds, "5m", a

@@ -32,7 +32,7 @@ from oncekeeper.errors import (
 from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check
-from oncekeeper.text.units import DURATION_RULE, Duration, duration_ms, size_bytes
+from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms, size_bytes
 
 Kind = Literal["io", "cpu", "pulled"]
 Length = Literal["short", "long"]
@@ -155,7 +155,7 @@ class Handler:
         if inspect.isgeneratorfunction(called(function)) or inspect.isasyncgenfunction(called(function)):
             raise ValueError("a function with yield cannot be a task: calling it runs nothing of it")
         self.is_async = is_async(function)
-        self.ttr_ms = _duration_ms("ttr", ttr, 1, TTR_MS_MAX)
+        self.ttr_ms = 0 if ttr == NO_LIMIT else _duration_ms("ttr", ttr, 1, TTR_MS_MAX)
         self.retries = whole("retries", retries, 0, RETRIES_MAX)
         self.retry_delay_ms = _duration_ms("retry_delay", retry_delay, 0, _DAY_MS)
         if retry_delay_max is None:
@@ -194,6 +194,11 @@ class Handler:
             )
         if kind == "pulled":
             self.length = "long"  # nodes claim only as many tasks as programs ask for
+            if not self.ttr_ms:
+                raise ValueError(
+                    'ttr="none" is not possible with kind="pulled": only the end of its time to run shows that '
+                    "the program which fetched a task has died"
+                )
             if keep_result:
                 raise ValueError('keep_result=True is not possible with kind="pulled"')
             if self.strategy is not None or isolate or memory is not None or self.is_async:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from oncekeeper.context import ATTEMPT, CurrentTask, Holding, Phase, RunningAttempt, TaskHost
+from oncekeeper.context import ATTEMPT, CALL, CurrentTask, Holding, Phase, RunningAttempt, TaskHost
 from oncekeeper.errors import (
     AlreadyExecuted,
     CommitUnknown,
@@ -85,12 +85,18 @@ class AttemptRunner:
         held = Holding.HELD if handler.on_doubt == "rerun" else Holding.NOTED
         self._holding = held if handler.owns_tasks else Holding.NONE
 
+    def _by_name(self, arguments: Any) -> dict[str, Any]:
+        """``arguments`` are still a text if the handler is written in another language."""
+        signature = self._handler.signature
+        return signature.by_name(signature.decode(arguments) if isinstance(arguments, bytes) else arguments)
+
     def for_plain(self) -> Run:
         """Returns the ``run`` of a handler that is not async. It runs for every task, so keep it short."""
         run, check, holding, keeps = self._run, self._check, self._holding, self._handler.keep_result
-        running, ended = Phase.RUNNING, Phase.ENDED
+        running, ended, by_name = Phase.RUNNING, Phase.ENDED, self._by_name
 
         def run_attempt(task: CurrentTask, arguments: Any) -> Any:
+            task.__dict__[CALL] = by_name, arguments
             if not hosts:  # this process is not a worker, so it cannot store results or submits
                 return run(task, arguments)
             attempt = task.__dict__[ATTEMPT] = RunningAttempt(hosts[-1], holding, running)
@@ -118,6 +124,7 @@ class AttemptRunner:
         return run_attempt
 
     async def run_async(self, task: CurrentTask, arguments: Any) -> Any:
+        task.__dict__[CALL] = self._by_name, arguments
         if not hosts:
             return await self._run(task, arguments)
         attempt, keeps = _attach(task, self._holding), self._handler.keep_result
@@ -173,6 +180,7 @@ class AttemptRunner:
         """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
         these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
         matters."""
+        task.__dict__[CALL] = self._by_name, arguments
         if not hosts:
             return self._check(task, arguments, wait)
         attempt, results = _attach(task, Holding.NONE), hosts[-1].results

@@ -12,7 +12,7 @@ import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.sql.outbox_look import OutboxLook
-from oncekeeper.worker.messages import HandlerInfo, Report, Work
+from oncekeeper.worker.messages import Count, HandlerInfo, Report, Work
 from oncekeeper.worker.room import ROOM_MIN
 
 FRAME_BYTES_MAX = 32 * 1024 * 1024
@@ -61,10 +61,17 @@ class CancelTask(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
     started_ns: int
 
 
+class UseThreads(msgspec.Struct, frozen=True, array_like=True, tag="use threads"):
+    """Run at most this many tasks on threads from now on. Only a worker whose hello names ``threads`` gets it."""
+
+    count: int
+
+
 class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     pid: int
     handlers: tuple[HandlerInfo, ...]
     error: str = ""  # why the application cannot be loaded; then the worker exits
+    threads: Count = 0  # how many tasks the node may run on threads, in all its workers; 0: any number
 
 
 class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):
@@ -86,7 +93,7 @@ class OutboxSeen(msgspec.Struct, frozen=True, array_like=True, tag="outbox seen"
     found: OutboxLook | None  # None: the application has no outbox
 
 
-Down = Job | CancelTask | Stop | LookAtOutbox
+Down = Job | CancelTask | Stop | LookAtOutbox | UseThreads
 Told = ReportFrame | Progressed | OutboxSeen
 Up = WorkerHello | Told
 

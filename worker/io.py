@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import threading
 import time
@@ -34,7 +35,7 @@ from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.left_behind import LeftBehind
-from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report
+from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.threads import HandlerThreads
 from oncekeeper.worker.work_journal import (
@@ -50,6 +51,7 @@ PULSE_S = 1.0
 DOUBT_LOOK_S = (
     2.0  # how often to look whether an interrupted task can be reported; usually the process ends first
 )
+COLLECT_S = 0.2  # how long after the end of a thread the garbage is collected
 LOOK_S = 0.001  # how soon the worker notices a task that keeps others waiting
 
 
@@ -84,6 +86,7 @@ class IoRunner:
         async_tasks_max: int,
         memory_bytes_max: int,
         room_min: int,
+        at_thread_stop: Callable[[], None],
     ) -> None:
         self._handlers = handlers
         self._context = context
@@ -94,8 +97,17 @@ class IoRunner:
         self._waking = False
         self._room = Room(threads_max, memory_bytes_max, room_min)
         self._threads = HandlerThreads(
-            context, journal, self._room, self._wait, self._ended, self._tell, self._on_doubt
+            context,
+            journal,
+            self._room,
+            self._wait,
+            self._ended,
+            self._tell,
+            self._on_doubt,
+            self._on_thread_stop,
         )
+        self._at_thread_stop = at_thread_stop
+        self._collecting = False
         self._left_behind = LeftBehind()
         self._left_behind.watch(loop)
         self._looking = False
@@ -149,6 +161,26 @@ class IoRunner:
                 self._loop.call_later(LOOK_S, self._look)
         if not self._measured_s:
             self._measure()
+
+    def use_threads(self, count: int) -> None:
+        self._room.allowed = count
+        self._threads.look()
+
+    def _on_thread_stop(self) -> None:
+        """Runs on a thread that is about to end."""
+        self._context.copy().run(self._at_thread_stop)
+        if not self._collecting:
+            self._collecting = True
+            with contextlib.suppress(RuntimeError):  # the event loop is closed, because the process is ending
+                self._loop.call_soon_threadsafe(self._loop.call_later, COLLECT_S, self._collect)
+
+    def _collect(self) -> None:
+        """Frees what ended threads had in thread-locals. A connection that is part of a reference cycle would stay
+        open otherwise, because Python does not collect garbage in an idle process."""
+        self._collecting = False
+        # Not on the event loop, because closing a connection may block.
+        with contextlib.suppress(RuntimeError):  # the machine lacks threads: a later collection frees them
+            threading.Thread(target=gc.collect, name="collect", daemon=True).start()
 
     def _beat(self) -> None:
         """Tells the node that threads of this process can run Python code (node/pools/slot.py)."""
@@ -290,7 +322,7 @@ class IoRunner:
                 self._keep_doubt(task, end)
                 continue
             is_late = 0 < task.ttr_ms * 1_000_000 <= end.ended_ns - end.started_ns
-            error = f"stopped at its time-to-run of {task.ttr_ms} ms" if is_late else "stopped while it ran"
+            error = f"stopped at {ttr_text(task.ttr_ms)}" if is_late else "stopped while it ran"
             self._ended.append(replace(end, error=error))
         self.flush()
 

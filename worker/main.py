@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
+from functools import partial
 from pathlib import Path
 from typing import NoReturn, cast
 
@@ -30,6 +31,7 @@ from oncekeeper.client import Client
 from oncekeeper.context import CurrentTask, TaskProgress
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.declarations.includes import import_trace
+from oncekeeper.declarations.limits import threads_of
 from oncekeeper.errors import ApplicationError
 from oncekeeper.loading import load_app
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -55,6 +57,7 @@ from oncekeeper.worker.frames import (
     Spec,
     Stop,
     Up,
+    UseThreads,
     WorkerHello,
     encode,
 )
@@ -68,6 +71,7 @@ from oncekeeper.worker.setup import (
     as_a_worker,
     call_hook,
     call_stop_hooks,
+    call_thread_stop_hooks,
     task_context,
     with_own_app_context,
 )
@@ -210,6 +214,8 @@ class IoWorker(asyncio.Protocol):
                 self.runner.submit(message)
             elif isinstance(message, CancelTask):
                 self.runner.cancel(message.cell, message.started_ns)
+            elif isinstance(message, UseThreads):
+                self.runner.use_threads(message.count)
             elif isinstance(message, Stop):
                 self._close()
             elif self._look_at_outbox is None:
@@ -240,6 +246,7 @@ def serve_inout(
     context: Context,
     journal: WorkerJournal,
     spec: Spec,
+    thread_stop_hooks: Sequence[Hook],
     look_at_outbox: Callable[[], OutboxLook] | None = None,
 ) -> None:
     """Runs the event loop until the node sends a Stop. It continues
@@ -258,6 +265,7 @@ def serve_inout(
             spec.async_tasks_max,
             spec.memory_bytes_max,
             spec.room,
+            partial(call_thread_stop_hooks, thread_stop_hooks),
         ),
         look_at_outbox,
     )
@@ -300,6 +308,7 @@ def main(text: str) -> None:
             )
             for hook in app.start_hooks:
                 call_hook(hook, loop)
+            threads = threads_of(app.threads) if spec.kind == "io" else 0
         refuse_green_threads(app, spec)
         results = KeptResults(Client, app.handlers)
         plain = calls_of_app(app, results.writer)
@@ -310,7 +319,8 @@ def main(text: str) -> None:
     # Imported objects live until the process ends, so the garbage collector need not look at them again.
     gc.collect()
     gc.freeze()
-    sock.sendall(encode(WorkerHello(os.getpid(), tuple(calls.info for calls in handlers.values()))))
+    infos = tuple(calls.info for calls in handlers.values())
+    sock.sendall(encode(WorkerHello(os.getpid(), infos, threads=threads)))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()
@@ -319,7 +329,9 @@ def main(text: str) -> None:
         try:
             if spec.kind == "io":
                 look_at_outbox = app.outbox.look if app.outbox else None
-                serve_inout(loop, sock, handlers, context, journal, spec, look_at_outbox)
+                serve_inout(
+                    loop, sock, handlers, context, journal, spec, app.thread_stop_hooks, look_at_outbox
+                )
             else:
                 # The node is gone, or a handler has closed our socket: exit.
                 with contextlib.suppress(OSError):

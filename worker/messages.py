@@ -147,6 +147,11 @@ class Work(msgspec.Struct, frozen=True):
 TOO_LATE = "it came too late for the limit under which it was claimed"
 
 
+def ttr_text(ttr_ms: int) -> str:
+    """Returns the words for the limit that a task has exceeded, with the option that sets it."""
+    return f"its time to run (ttr={ttr_ms / 1000:.10g}s)"
+
+
 class Ended(IntEnum):
     """How a task (or a check) ended in its worker."""
 

@@ -24,6 +24,8 @@ class Room:
     def __init__(self, threads_max: int, memory_bytes_max: int, least: int = ROOM_MIN) -> None:
         self.tasks = self._least = min(least, threads_max)
         self.most = threads_max
+        self.allowed = threads_max
+        """This process's share of ``App(threads=...)``, as the node has told it last."""
         self._memory_bytes = int(MEMORY_SHARE * memory_bytes_max)
         self._quiet = 0
         self._shares = deque[float](maxlen=SHARES)

@@ -53,6 +53,14 @@ def call_stop_hooks(hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop) -> N
             _log.exception("a function declared by worker_stop failed")
 
 
+def call_thread_stop_hooks(hooks: Sequence[Hook]) -> None:
+    for hook in hooks:
+        try:
+            hook()
+        except BaseException:  # noqa: BLE001 - the others must still run
+            _log.exception("a function declared by thread_stop failed")
+
+
 def task_context() -> Context:
     """Returns the context of which each task gets a copy. It has the values that are set now.
 

@@ -42,7 +42,7 @@ from oncekeeper.worker.work_journal import THREAD_CELLS, State, WorkerJournal, e
 SLOW_NS = 1_000_000  # a thread whose task takes longer does not count as awake
 TELL_NS = 2_000_000  # how long the ends of quick tasks may wait for the report
 STORING_NS = 20_000_000  # after so long, other threads go on in place of one that stores results
-IDLE_S = 60.0  # a thread that was not needed for so long ends
+IDLE_S = 10.0  # a thread that was not needed for so long ends
 MEASURE_NS = 5_000_000  # how often to measure how much of its time a handler waits
 MEASURE_NS_MIN = 500_000
 MEASURE_LONE_NS = 100_000_000  # the same for quick, single tasks: measuring costs more than they do
@@ -95,7 +95,7 @@ def thread_times() -> tuple[int, int]:
 class HandlerThreads:
     """Runs batches, each task in a copy of ``context``. Appends the ends of tasks to ``ended``, and calls ``tell``,
     from any thread, when they should be reported. ``on_doubt`` gets a task that was interrupted and has ended, and
-    its end, also from any thread."""
+    its end, also from any thread. A thread calls ``on_stop`` before it ends."""
 
     def __init__(
         self,
@@ -106,6 +106,7 @@ class HandlerThreads:
         ended: deque[End],
         tell: Callable[[], None],
         on_doubt: Callable[[CurrentTask, End], None],
+        on_stop: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = context
         self._journal = journal
@@ -114,6 +115,7 @@ class HandlerThreads:
         self._ended = ended
         self._tell = tell
         self._on_doubt = on_doubt
+        self._on_stop = on_stop
         self._paces: dict[tuple[str, Mode], Pace] = {}
         self.samples: dict[str, tuple[int, int]] = {}
         """For some handlers, how many tasks were measured last, and their processor time in µs. The event loop
@@ -125,9 +127,10 @@ class HandlerThreads:
         self._threads = 0  # how many exist
         self._started = 0  # every thread's number is below this
         self._awake = 0  # threads that run tasks, without those in slow ones
-        self._asleep = 0
+        # Each sleeping thread waits for its own queue. The last one to fall asleep is woken first. If they took
+        # turns, a few tasks a second would keep all threads, and their connections, alive.
+        self._asleep: list[SimpleQueue[None]] = []
         self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
-        self._wakes: SimpleQueue[None] = SimpleQueue()
         self._thread_ids: dict[int, int] = {}
         self._batches: dict[int, Batch] = {}  # what each thread works on
         # Has a thread's number while TimeIsUp may be raised in its task. Only one of two can take the number out:
@@ -212,7 +215,7 @@ class HandlerThreads:
     @property
     def running(self) -> int:
         """How many threads run tasks."""
-        return self._threads - self._asleep
+        return self._threads - len(self._asleep)
 
     def _wake(self, here: int = 0) -> bool:
         """Wakes or starts threads, as many as the first batch needs. Needs the lock. ``here``: 1 if the caller will
@@ -225,22 +228,25 @@ class HandlerThreads:
             return False
         batch, pace = self._queue[0]
         waiting = len(batch.positions) + len(self._queue) - 1
-        # The room may have become smaller than the number of long tasks that run. Short tasks must not wait for
-        # those, so they may exceed the room.
-        room = self._room.tasks if batch.work.is_long else self._room.most
+        room = self._room_for(batch)
         # Threads that are on their way will take tasks, too. Without them in the count, each would wake the next.
         needed = min(
             pace.threads - self._awake_for(batch), waiting - self._coming - here, room - self.running
         )
         for _ in range(needed):
             if self._asleep:
-                self._asleep -= 1
-                self._wakes.put(None)
+                self._asleep.pop().put(None)
             elif not self._start():
                 return True
             self._awake += 1
             self._coming += 1
         return needed < waiting
+
+    def _room_for(self, batch: Batch) -> int:
+        """Returns how many threads may be running when one of them begins a task of this batch."""
+        # The room may have become smaller than the number of long tasks that run. Short tasks must not wait for
+        # those, so they may exceed the room.
+        return min(self._room.allowed, self._room.tasks if batch.work.is_long else self._room.most)
 
     def _awake_for(self, batch: Batch) -> int:
         return self._awake if batch.calls.writer is None else self._awake + len(self._storing)
@@ -265,14 +271,16 @@ class HandlerThreads:
             self._thread_ids[thread] = threading.get_ident()
             with self._lock:
                 self._coming -= 1
-            while self._work(thread):
+            wakes: SimpleQueue[None] = SimpleQueue()
+            while self._work(thread, wakes):
                 pass
+            self._on_stop()
         except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
             leave(error)
 
-    def _work(self, thread: int) -> bool:
+    def _work(self, thread: int, wakes: SimpleQueue[None]) -> bool:
         """Waits for a batch, and runs tasks of it. Returns False if this thread is not needed any more."""
-        found = self._next(thread)
+        found = self._next(thread, wakes)
         if found is None:
             return False
         writer = found[0].calls.writer
@@ -338,7 +346,7 @@ class HandlerThreads:
         if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules
             self.samples[batch.work.handler] = ran, (computed_until - computed) // 1000
 
-    def _next(self, thread: int) -> tuple[Batch, Pace] | None:
+    def _next(self, thread: int, wakes: SimpleQueue[None]) -> tuple[Batch, Pace] | None:
         """Returns the batch that this thread continues with. Sleeps while it is not needed. None: the thread ends,
         because it was not needed for long."""
         was_woken = False
@@ -347,25 +355,24 @@ class HandlerThreads:
                 self._coming -= was_woken
                 self._forget_slow(thread)
                 self._wake(here=1)
-                if self._queue and self._awake_for(self._queue[0][0]) <= self._queue[0][1].threads:
+                if self._queue and self._may_take(*self._queue[0]):
                     return self._queue[0]
                 self._awake -= 1
-                self._asleep += 1
-            while not self._is_woken():
+                self._asleep.append(wakes)
+            try:
+                wakes.get(timeout=IDLE_S)
+            except Empty:
                 with self._lock:
-                    if self._asleep:  # otherwise all sleepers were woken, so this one, too
-                        self._asleep -= 1
+                    if wakes in self._asleep:
+                        self._asleep.remove(wakes)
                         self._threads -= 1
                         self._free.append(thread)
                         return None
+                wakes.get()  # it was woken just now
             was_woken = True
 
-    def _is_woken(self) -> bool:
-        try:
-            self._wakes.get(timeout=IDLE_S)
-        except Empty:
-            return False
-        return True
+    def _may_take(self, batch: Batch, pace: Pace) -> bool:
+        return self._awake_for(batch) <= pace.threads and self.running <= self._room.allowed
 
     def _forget_slow(self, thread: int) -> None:
         self._journal.cells[2 * thread] = 0

@@ -95,7 +95,8 @@ def entry_crc(fence: int, mode: int, data_at: int, runs: int, keys: int, count: 
 
 def extend_cell(cells: memoryview, cell: int, ttr_ms: int, until_ns: int) -> None:
     """Lets the task in this cell run until ``until_ns``, by storing a later start time. Never shortens its time."""
-    cells[2 * cell] = max(cells[2 * cell], until_ns - ttr_ms * 1_000_000)
+    if ttr_ms:
+        cells[2 * cell] = max(cells[2 * cell], until_ns - ttr_ms * 1_000_000)
 
 
 class Space:

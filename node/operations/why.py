@@ -292,6 +292,10 @@ def _ruling(event: RecordedEvent, at: str) -> str:
     match event.what:
         case "executed":
             return f"{by} settled the doubt{at}: it counts as executed{why}."
+        case "not executed" if event.by == "policy:rerun":
+            return f"{by} settled the doubt{at}: nobody knows whether it took effect, and it may run again."
+        case "not executed" if event.by == "policy:skip":
+            return f"{by} settled the doubt{at}: it does not count as executed{why}."
         case "not executed":
             return f"{by} settled the doubt{at}: it had not taken effect{why}, so it may run again."
         case _:

@@ -41,6 +41,7 @@ from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.slot import UNTOLD, Handed, Slot
 from oncekeeper.node.pools.supervisor import ISOLATED, WorkerSupervisor
+from oncekeeper.node.pools.thread_shares import share_of, used
 from oncekeeper.node.pools.waiting_work import WaitingWork
 from oncekeeper.worker.frames import (
     WORK_BYTES_MAX,
@@ -50,6 +51,7 @@ from oncekeeper.worker.frames import (
     Progressed,
     Spec,
     Told,
+    UseThreads,
 )
 from oncekeeper.worker.messages import (
     APART,
@@ -68,6 +70,7 @@ PREFETCH_US = 20_000  # how much work may wait in a CPU worker's pipe
 PREFETCH_WORKS = 16
 GUESS_US = 1_000  # assumed run time of a task whose handler has not run here yet
 REFUSED_MAX = 100
+CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
 STOPPED = "the node stopped"
 LEASE_OVER = "the node's lease ran out"
 CHANGED = "the application was changed"
@@ -119,6 +122,10 @@ class WorkerPools:
         self._handed: dict[int, Handed] = {}  # by Work number, until released
         self._stats: dict[str, HandlerStats] = {}
         self._moved: set[str] = set()  # handlers whose last tasks were sent to the lane COMPUTING
+        self._starved: WaitingWork | None = (
+            None  # the lane that gets the next free thread of App(threads=...)
+        )
+        self._is_limited = False  # whether a process has ever told of such a limit
         self._lease_ns = 0
         self._dispatching = False
         self._stopping = False
@@ -191,8 +198,9 @@ class WorkerPools:
         elif self._stopping:
             self._return(work, Ended.NOT_STARTED, STOPPED)
         else:
-            if not work.ttr_ms and info.ttr_ms:
-                work = msgspec.structs.replace(work, ttr_ms=info.ttr_ms)
+            # Nobody can cancel a check, so one that hangs would keep its task in doubt for ever.
+            if not work.ttr_ms and (ttr_ms := info.ttr_ms or (CHECK_MS if work.mode is Mode.CHECK else 0)):
+                work = msgspec.structs.replace(work, ttr_ms=ttr_ms)
             if info.kind == PULLED and work.mode is not Mode.VALIDATE:
                 self.pulled.put(work, info)
             else:
@@ -275,7 +283,7 @@ class WorkerPools:
         return any(slot.ready for slot in self._supervisor.slots[COMPUTING])
 
     def _wake(self) -> None:
-        if not self._dispatching and any(self._lanes.values()):
+        if not self._dispatching and (self._is_limited or any(self._lanes.values())):
             self._dispatching = True
             asyncio.get_running_loop().call_soon(self._dispatch)
 
@@ -285,7 +293,8 @@ class WorkerPools:
     def _dispatch(self) -> None:
         self._dispatching = False
         has_lease = self._has_lease()
-        for lane in self._lanes.values():
+        lanes = self._lanes.values()
+        for lane in (self._starved, *lanes) if self._starved else lanes:
             if lane.needs_lease and not has_lease:
                 continue  # set_lease() wakes the dispatch again, or kill_all() returns the work
             if lane.kind == COMPUTING and not self._has_computing():
@@ -299,10 +308,46 @@ class WorkerPools:
                 slot = self._choose(lane, work, info)
                 if slot is None:
                     self._supervisor.add(lane.kind)
-                if slot is None or not self._hand_over(slot, work, info):
+                if (
+                    slot is None
+                    or not self._share_threads(lane, slot)
+                    or not self._hand_over(slot, work, info)
+                ):
                     break  # the next report, hello or release wakes the dispatch again
                 lane.pop(self._run_us(work.handler))
                 self._supervisor.watchdog.watch()
+        if self._is_limited:
+            self._raise_shares()
+
+    def _share_threads(self, lane: WaitingWork, slot: Slot) -> bool:
+        """Tells the slot's process its share of ``App(threads=...)``. Returns False if the work must wait."""
+        if not slot.threads or not lane.needs_lease or lane is self._lanes["async"]:
+            return True
+        share = share_of(slot, self._supervisor.all)
+        if not share:
+            self._starved = self._starved or lane
+            return False
+        # A busy process never runs out of tasks by itself, so it gets none while another lane waits for a thread.
+        if self._starved and self._starved is not lane and self._are_threads_used(slot.threads):
+            return False
+        if self._starved is lane:
+            self._starved = None
+        self._tell_share(slot, share)
+        return True
+
+    def _are_threads_used(self, threads: int) -> bool:
+        return sum(map(used, self._supervisor.all)) >= threads
+
+    def _raise_shares(self) -> None:
+        """Gives free threads to processes whose tasks wait for one."""
+        for slot in self._supervisor.all:
+            if slot.threads and 0 < slot.share < slot.tasks - slot.coroutines:
+                self._tell_share(slot, max(slot.share, share_of(slot, self._supervisor.all)))
+
+    def _tell_share(self, slot: Slot, share: int) -> None:
+        if share != slot.share and slot.process is not None:
+            slot.share = share
+            slot.process.send(UseThreads(share))
 
     def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
@@ -367,7 +412,8 @@ class WorkerPools:
     def _room(self, kind: str) -> int:
         """Returns how many tasks may be claimed for threads of this kind of process."""
         if kind != COMPUTING:
-            return self.slots(kind)
+            limits = (slot.threads for slot in self._supervisor.slots[kind] if slot.ready and slot.threads)
+            return min([self.slots(kind), *limits])
         # Also for processes that are started on demand.
         started = sum(slot.ready for slot in self._supervisor.slots[kind])
         return self.slots(kind) + max(0, self._settings.cpu_workers - started) + COMPUTING_AHEAD
@@ -386,6 +432,9 @@ class WorkerPools:
         if is_changed:
             self.return_waiting(CHANGED)
             self._on_event(HandlersChanged())
+        self._is_limited |= any(slot.threads for slot in self._supervisor.all)
+        if self._is_limited and (room := self._room("io")):
+            self._on_event(RoomChanged(room))
         self._wake()
 
     def stop_task(self, task_id: TaskId) -> None:
@@ -418,7 +467,7 @@ class WorkerPools:
                     each.progress[message.id] = message.progress
             return
         if message.room and slot.ready and slot.kind != APART:
-            slot.room = min(message.room, self._settings.io_threads)
+            slot.room = min(message.room, slot.threads_most)
             self._on_event(RoomChanged(self._room(slot.kind), slot.kind))
         told: list[Report] = []
         wrong = ""

@@ -36,6 +36,7 @@ from oncekeeper.worker.messages import (
     Report,
     Work,
     pulled_lane,
+    ttr_text,
 )
 from oncekeeper.worker.work_journal import State
 
@@ -264,7 +265,9 @@ class PulledTasks:
         self._looking = None
         now_ns = _now_ns()
         for task in [task for task in self._out.values() if task.until_ns and task.until_ns <= now_ns]:
-            self._lose(task, "the program that fetched it did not answer within its time to run")
+            self._lose(
+                task, f"the program that fetched it did not answer within {ttr_text(task.work.ttr_ms)}"
+            )
         if self._out:
             self._looking = asyncio.get_running_loop().call_later(LOOK_S, self._look)
 

@@ -29,6 +29,7 @@ from oncekeeper.worker.messages import (
     Part,
     Report,
     Work,
+    ttr_text,
 )
 from oncekeeper.worker.room import ROOM_MIN
 from oncekeeper.worker.work_journal import SOME_POSITION, Journal, Record, State
@@ -133,6 +134,9 @@ class Slot:
         self.retiring = False
         self.quiet_looks = 0  # looks in a row that found only tasks that have exceeded their time-to-run
         self.room = 0  # how many synchronous tasks may run at once in its process
+        self.threads = 0  # App(threads=...), as its process has told it; 0: no limit
+        self.threads_most = 0  # the most threads that its process ever runs tasks on
+        self.share = 0  # how many of ``threads`` its process may use now; 0: it was not told
         self.tasks = 0  # handed over and not reported
         self.coroutines = 0  # how many of these run on the event loop
         self.handed: dict[int, Handed] = {}  # by Work number: those with unreported tasks
@@ -163,7 +167,7 @@ class Slot:
                     left_s = handed.work.ttr_ms / 1000 - (now_ns - started_ns) / 1e9
                     found.next_s = min(found.next_s, left_s)
                 continue
-            self.ailing = f"{handed.work.handler} outran its time-to-run of {handed.work.ttr_ms} ms"
+            self.ailing = f"{handed.work.handler} outran {ttr_text(handed.work.ttr_ms)}"
             if is_stopped:
                 self.ailing = f"a task of {handed.work.handler} was stopped"
             if handed.info.is_async:
@@ -271,7 +275,7 @@ def _error(ended: Ended, handed: Handed, why: str) -> str:
     if ended is Ended.TIMED_OUT and handed.stopped:
         return "stopped while it ran"
     if ended is Ended.TIMED_OUT:
-        return f"killed at its time-to-run of {handed.work.ttr_ms} ms"
+        return f"killed at {ttr_text(handed.work.ttr_ms)}"
     return why
 
 

@@ -357,6 +357,10 @@ class WorkerSupervisor:
             slot.timer = None
         slot.ready = not self._stopping
         slot.greeted = True
+        # Equal parts, because idle threads keep their connections for a while.
+        part = math.ceil(hello.threads / self._settings.io_workers) or self._settings.io_threads
+        slot.threads, slot.threads_most, slot.share = hello.threads, min(part, self._settings.io_threads), 0
+        slot.room = min(slot.room, slot.threads_most)
         if self._settings.memory_bytes_max:
             slot.memory = MemoryBound(self._settings.memory_bytes_max, rss_bytes(process.pid))
         self._on_event(WorkerStarted(process.pid, slot.kind))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 import msgspec
 
@@ -71,3 +72,9 @@ def queue_limit(
         whole("weight", weight, 1, WEIGHT_MAX),
         whole("reserved", reserved, 0, COUNT_MAX),
     )
+
+
+def threads_of(given: int | Callable[[], int | None] | None) -> int:
+    """Returns the number that ``App(threads=...)`` stands for; 0: no limit. Raises ValueError."""
+    count = given() if callable(given) else given
+    return 0 if count is None else whole("threads", count, 1, COUNT_MAX)

@@ -14,6 +14,7 @@ from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
 from oncekeeper.message.envelope import check_after, check_priority
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
+from oncekeeper.text.units import NO_LIMIT
 
 ONE_KEY = "is one key for many tasks: give keys=[...] to submit_many"
 
@@ -95,6 +96,10 @@ def _cluster_id(client: Callable[[], object]) -> str:
 
 
 def _ttr_ms(ttr: Duration) -> int:
+    if ttr == NO_LIMIT:  # the format of messages has no value for it
+        raise InvalidTask(
+            "ttr", 'can be "none" only for a handler: declare it there, or give up to "7d" here'
+        )
     try:
         ms = duration_ms(ttr)
     except ValueError as error:

@@ -1,0 +1,128 @@
+"""How many threads real workers use, and what becomes of those that are not needed."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually_async
+from oncekeeper.node.pools.events import RoomChanged, WorkerStartError
+from oncekeeper.worker.messages import COMPUTING, Ended, Mode
+from tests.support.worker_pool import bench, body, lines
+
+APP = """
+import os, threading, time
+from pathlib import Path
+from oncekeeper import App, current_task
+from oncekeeper.worker import threads
+
+threads.IDLE_S = 0.3
+app = App("t", ttr="none", threads=lambda: THREADS, on_doubt="rerun")
+mine = threading.local()
+
+
+def note(name, *words):
+    with open(Path(__file__).with_name(name), "a") as file:
+        print(*words, file=file)
+
+
+class Connection:
+    def __init__(self):
+        self.cycle = self
+        note("opened", threading.get_ident())
+
+    def __del__(self):
+        note("closed")
+
+
+@app.task
+def work(seconds: float) -> None:
+    if not hasattr(mine, "connection"):
+        mine.connection = Connection()
+    note("steps", 1, os.getpid())
+    time.sleep(seconds)
+    note("steps", -1, os.getpid())
+
+
+@app.task(on_doubt="check")
+def limit(number: int, word: str = "a") -> int:
+    if number < 0:
+        raise ValueError
+    return current_task().ttr_ms
+
+
+@limit.check
+def has_limit(number: int, word: str = "a") -> bool:
+    return current_task().ttr_ms > 0 and current_task().arguments == {"number": number, "word": word}
+
+
+@app.on_failure
+def failed(task, error):
+    note("failed", task.arguments)
+
+
+@app.thread_stop
+def stopped():
+    note("stopped", threading.get_ident())
+"""
+
+
+def write_app(folder: Path, threads: int | None) -> dict:
+    (folder / "t.py").write_text(APP.replace("THREADS", str(threads)))
+    return {"app": "t:app", "app_dir": folder}
+
+
+async def test_all_processes_of_a_node_share_the_threads_of_the_application(tmp_path: Path) -> None:
+    async with bench(tmp_path / "work", io_workers=2, **write_app(tmp_path, 3)) as it:
+        await it.ends(it.submit("t.work", [body(seconds=0)], computes=True), 1)
+        await eventually_async(
+            "all are ready", lambda: it.pools.slots(COMPUTING) and it.pools.slots("io") == 4
+        )
+        works = [it.submit("t.work", [body(seconds=0.02)] * 5, computes=n % 4 == 3) for n in range(12)]
+        for number in works:
+            assert {end.ended for end in await it.ends(number, 5)} == {Ended.DONE}
+        assert (
+            max(each.slots for each in it.events if isinstance(each, RoomChanged) and each.lane == "io") == 3
+        )
+    steps = [line.split() for line in lines(tmp_path / "steps")]
+    assert max(sum(int(step) for step, _ in steps[:end]) for end in range(len(steps))) in (2, 3)
+    assert len({pid for _, pid in steps}) == 3
+
+
+async def test_idle_threads_end_and_release_what_they_hold_although_some_tasks_still_come(
+    tmp_path: Path,
+) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path, None)) as it:
+        await it.run("t.work", *[body(seconds=0.2)] * 12)
+        burst = len(lines(tmp_path / "opened"))
+        assert burst > 2
+
+        def are_closed() -> bool:
+            if not it.pools.at_work().handlers:
+                it.submit("t.work", [body(seconds=0)])
+            return len(lines(tmp_path / "closed")) >= burst - 2
+
+        await eventually_async("the threads of the burst have ended", are_closed)
+        await eventually_async(
+            "the hook ran on each thread, and all is closed",
+            lambda: (
+                set(lines(tmp_path / "stopped")) >= set(lines(tmp_path / "opened"))
+                and len(lines(tmp_path / "closed")) == len(lines(tmp_path / "opened"))
+            ),
+        )
+
+
+async def test_a_task_has_no_limit_but_its_check_has_one_and_hooks_see_the_arguments(tmp_path: Path) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path, None)) as it:
+        done, raised = await it.run("t.limit", body(number=1), body(number=-1))
+        assert (json.loads(done.results[0]), raised.ended) == (0, Ended.RAISED)
+        assert lines(tmp_path / "failed") == ["{'number': -1, 'word': 'a'}"]
+        assert await it.states("t.limit", body(number=1), mode=Mode.CHECK) == [Ended.TRUE]
+
+
+async def test_a_worker_does_not_start_with_a_wrong_number_of_threads(tmp_path: Path) -> None:
+    with pytest.raises(WorkerStartError, match="threads=0 must be"):
+        async with bench(tmp_path / "work", **write_app(tmp_path, 0)):
+            pass
