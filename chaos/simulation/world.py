@@ -193,6 +193,7 @@ class World:
         """For each node: the crash point for its next start."""
         self.kill_after_write = ""
         """The next node that does this operation on the log dies right after it."""
+        self.has_priorities = seed % 13 in (7, 9, 11, 12)
         self.upgrades = options.upgrades(seed)
         self.old_release = 1 + seed // 6 % (NEWEST - 1)
         """The newest ledger version of the old release, with which the nodes start in a run with an upgrade."""

@@ -70,6 +70,7 @@ class Job:
     again: str = ""  # the key is submitted again: with the "same" options, or "bare"
     delay_s: float = 0
     then: str = ""
+    priority: int | None = None
     after: list[Job] = field(default_factory=list)
     if_fails: str = "wait"
     act: str = ""  # what the program does afterwards: see ACTS in source.py
@@ -218,6 +219,8 @@ class _Drawing:
             job.rollback = self.one_of({"": 3, "raise": 1, "commit": 1})
 
     def choose_submit(self, job: Job, step: Step, known: list[Job]) -> None:
+        # Numbers of its own, so that the rest of a seed's application does not depend on it.
+        job.priority = Random(job.name).choice((None, None, None, None, -100, -1, 0, 3, 100))
         job.count = self.random.randint(8, 16) if self.is_crowded else self.one_of({1: 8, 2: 1, 4: 1})
         job.has_key = step.way == "now" or self.chance(0.25)
         job.one_by_one = job.count == 1 or job.has_key or step.way == "outbox" or self.chance(0.6)

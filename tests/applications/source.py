@@ -191,6 +191,7 @@ def _submit(job: Job, way: str, by: str, has_options: bool = True, is_async: boo
     options += ["submit_now=True"] * (way == "now")
     if has_options:
         options += [f"delay={job.delay_s}"] * bool(job.delay_s) + [f'then="{job.then}"'] * bool(job.then)
+        options += [f"priority={job.priority}"] * (job.priority is not None)
         if job.after:
             options.append(f"after=[{', '.join(f'*{each.name[0]}' for each in job.after)}]")
             options += [f'if_fails="{job.if_fails}"'] * (job.if_fails != "wait")

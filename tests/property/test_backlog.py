@@ -204,6 +204,40 @@ def test_tasks_that_were_left_run_once_whatever_dies_meanwhile(seed: int) -> Non
     assert len(world.effects) + world.ledger.counts().dead == 201
 
 
+@pytest.mark.parametrize("name", ["app.free", "app.limited"])
+def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory(name: str) -> None:
+    world = cluster(concurrency=2)
+    late = [task for _ in range(5) for task in world.submit(name, 4, priority=-1)]
+    plain = [task for _ in range(10 * READY_MAX // 8) for task in world.submit(name, 8)]
+    urgent = [task for _ in range(8) for task in world.submit(name, 1, priority=1)]
+    node = world.nodes["n1"]
+    world.read()
+    while len(world.started) < len(late) + len(plain) + len(urgent):
+        node.answer_all()
+        assert sum(piece.count for piece in node.coordinator.lanes.waiting()) <= 2 * READY_MAX
+        if node.works:
+            node.work_one()
+        else:
+            world.pass_time(1)
+    places = {task: at for at, (task, _) in enumerate(world.started)}
+    assert max(places[task] for task in urgent) < 3 * len(urgent)
+    if name == "app.limited":  # short tasks run faster than they are read, and workers never idle for that
+        assert sorted(places[task] for task in late)[4] > len(plain) - READY_MAX
+    assert set(world.effects.values()) == {1}
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_backlog_of_many_priorities_runs_once_whatever_dies_meanwhile(seed: int) -> None:
+    world = cluster(2, seed, concurrency=2)
+    for number in range(120):
+        world.submit(("app.free", "app.limited")[number % 2], 1 + number % 3, priority=number % 7 - 3)
+    world.read()
+    run_schedule(world, 400, kills=0.02)
+    settle_all(world)
+    assert max(world.effects.values()) == 1
+    assert len(world.effects) + world.ledger.counts().dead == 240
+
+
 def order_of_starts(world: World, names: list[str]) -> list[int]:
     """Submits a task for each name, a millisecond apart, and lets one node after the other take a step."""
     tasks = Ids(tuple(run for name in names for run in submitted_later(world, name).runs))

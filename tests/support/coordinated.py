@@ -139,6 +139,7 @@ class World:
         after: Ids = Ids(),  # noqa: B008 - immutable
         if_fails: str = "",
         body: bytes = b"{}",
+        priority: int | None = None,
     ) -> Ids:
         (answer,) = self.propose((AllocateIds(count),))
         assert isinstance(answer, Allocated)
@@ -153,6 +154,7 @@ class World:
             submitted_ms=submitted_ms,
             after=after,
             if_fails=if_fails,
+            priority=priority,
         )
         self.log.append([batch])
         return ids

@@ -131,6 +131,7 @@ def test_what_was_appended_is_read_back_equal(log: TaskLog) -> None:
         traceparent="00-" + "a" * 32 + "-" + "b" * 16 + "-01",
         submitted_ms=NOW_MS,
         submitted_by="host:1 test",
+        priority=-7,
     )
     (appended,) = log.append([batch])
     (fetched,) = log.read(appended.partition, appended.base, 10, 10_000)

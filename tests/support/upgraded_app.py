@@ -13,10 +13,12 @@ from pathlib import Path
 
 from sqlalchemy import create_engine
 
+import oncekeeper
 from oncekeeper import App, current_task
 
 HERE = Path(__file__).parent
 HAS_ALL = not (HERE / "first-release").exists()
+URGENT = {"priority": 5} if hasattr(oncekeeper, "TaskInfo") else {}  # nodes of every release must run these
 engine = create_engine(f"sqlite:///{HERE / 'shop.db'}", connect_args={"timeout": 60})
 app = App("shop", **({"outbox": engine} if HAS_ALL else {}))
 
@@ -82,16 +84,16 @@ def submit_round(name: str) -> list[str]:
     again = f"again-{name.rpartition('-')[2]}"
     plain.options(key=again).submit(again)
     plain.options(delay=3).submit(f"{name}-soon")
-    plain.options(delay=20).submit(f"{name}-later")
+    plain.options(delay=20, **URGENT).submit(f"{name}-later")
     for task in (compute, second_try, parent, limited):
-        task.submit(f"{name}-{task.name}")
+        task.options(**URGENT).submit(f"{name}-{task.name}")
     ends = [*map(str, range(5)), "keyed", "soon", "later", "shop.parent-child"]
     ends += [task.name for task in (compute, second_try, parent, limited)]
     if HAS_ALL:
         before = second_try.submit(f"{name}-chain-before")
         follow.options(after=before).submit(f"{name}-chain")
         with engine.begin() as connection:
-            plain.submit_in(connection, f"{name}-outbox")
+            plain.options(**URGENT).submit_in(connection, f"{name}-outbox")
         ends += ["chain-before", "chain", "outbox"]
     return [again, *(f"{name}-{end}" for end in ends)]
 

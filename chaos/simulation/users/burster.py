@@ -54,7 +54,7 @@ class Burster:
         for task_id in ids:
             name = names[draw.random() < 0.2]
             row = TaskBatch(handler=name, ids=ids_of([task_id]), bodies=(b"{}",), submitted_ms=wall_ms)
-            rows.append((partition, row))
+            rows.append((partition, self.clients.with_priority(row)))
             judge.note("client", "SUBMIT", task_id, name)
             judge.history.submit(row.ids, POLICY[name], acknowledged=True, t_ns=judge.t_ns)
         if draw.random() < 0.3:

@@ -9,6 +9,7 @@ themselves, as clients on the same machine do. If the outcome is unknown, they w
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
@@ -245,6 +246,13 @@ class Clients:
         ids = Ids((), (keyed_id("default", key),))
         await self.append(TaskBatch(queue="default", handler=name, ids=ids, bodies=(b"{}",), keys=(key,)))
 
+    def with_priority(self, batch: TaskBatch) -> TaskBatch:
+        """In some seeds, gives most submits a priority. It is not drawn, so the seed's other choices stay."""
+        if not self.world.has_priorities:
+            return batch
+        number = zlib.crc32(f"{batch.ids} {self.loop.clock.wall_ms()}".encode())
+        return msgspec.structs.replace(batch, priority=(None, None, -100, -1, 0, 1, 100)[number % 7])
+
     def _announce(self, batch: TaskBatch) -> None:
         """Records tasks before they are written. Until there is an answer, their outcome is unknown."""
         judge = self.world.judge
@@ -267,7 +275,7 @@ class Clients:
                 await asyncio.sleep(0.02)  # and write the same ids again
 
     async def append(self, batch: TaskBatch) -> None:
-        world, judge = self.world, self.world.judge
+        world, judge, batch = self.world, self.world.judge, self.with_priority(batch)
         if self.writer is not None and len(batch) == 1 and self.writer.random.random() < 0.7:
             await self.share(self.writer, [batch])
             return

@@ -337,6 +337,30 @@ def test_a_tracestate_is_stored_without_a_new_field_which_older_releases_would_r
     assert decode_task(encode_task(task)) == decode_batch(encode_batch(task)) == task
 
 
+@pytest.mark.parametrize("priority", [-100, -1, 0, 7, 100])
+@pytest.mark.parametrize("state", ["", "a=b"])
+def test_a_priority_is_stored_without_a_new_field_or_version(priority: int, state: str) -> None:
+    plain = TaskBatch(handler="h", ids=Ids(((7, 1),)), bodies=(b"{}",), submitted_ms=5, submitted_by="me")
+    task = msgspec.structs.replace(plain, priority=priority, tracestate=state)
+    changed = {"submitted_by": f"me\tpriority={priority}" + "\ttracestate=a=b" * bool(state)}
+    assert json.loads(encode_task(task)) == json.loads(encode_task(plain)) | changed
+    assert decode_task(encode_task(task)) == decode_batch(encode_batch(task)) == task
+    assert decode_single(encode_batch(task)) == task
+
+
+@pytest.mark.parametrize("text", ["", "101", "-0", "01", "1.5", "high"])
+def test_a_text_that_is_no_priority_stays_in_submitted_by(text: str) -> None:
+    by = f"me\tpriority={text}"
+    message = validate_message(json.dumps(GOOD | {"submitted_by": by}).encode())
+    assert (message.submitted_by, message.priority) == (by, None)
+
+
+def test_the_field_priority_goes_before_the_text() -> None:
+    given = GOOD | {"v": 3, "priority": 0, "submitted_by": "me\tpriority=9"}
+    message = validate_message(json.dumps(given).encode())
+    assert (message.submitted_by, message.priority) == ("me", 0)
+
+
 @pytest.mark.parametrize("state", ["", "a=b\r\nHost: other", "a=é", "a=" + "b" * 511])
 def test_a_tracestate_that_is_no_header_of_http_is_not_passed_on(state: str) -> None:
     by = f"me\ttracestate={state}"
@@ -379,7 +403,7 @@ _NAMES = [
 def test_the_quick_way_decodes_a_single_submit_as_the_usual_way_does_or_not_at_all(ids: dict[str, Any]):
     usual = json.dumps(_SINGLE | ids).encode()
     assert decode_single(usual) == decode_batch(usual)
-    for name in (*_NAMES, "traceparent", "submitted_by"):
+    for name in (*_NAMES, "priority", "traceparent", "submitted_by"):
         for value in _VALUES:
             raw = json.dumps(_SINGLE | ids | {name: value}).encode()
             if (single := decode_single(raw)) is not None:

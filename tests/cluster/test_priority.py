@@ -1,0 +1,61 @@
+"""The priority of a single submit, and what ``Handle.info`` tells, on a real node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from oncekeeper import Client, Refused, TaskFailed
+from oncekeeper.connection.discovery import Cluster, role_token
+from oncekeeper.log.plugins import plugin_of
+from tests.support.real_cluster import RealCluster
+
+
+def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path) -> None:
+    with RealCluster(tmp_path, nodes=1, app="tests.support.urgent_app:app") as cluster:
+        address = cluster.client.cluster.log
+        assert address is not None
+        plugin_of(address.url).open(address, create=True).close()
+        client, priorities = cluster.client, (-100, None, 100, -20, 20)
+        waiting = [
+            client.submit("urgent.note", {"name": str(each)}, queue="default", priority=each)
+            for each in priorities * 2
+        ]
+        cluster.start()
+        cluster.wait_up()
+        for handle in waiting:
+            handle.result(120)
+        order = (cluster.home / "order").read_text().split()
+        # The first task may start before the node has read all partitions.
+        assert order[2:] == sorted(order[2:], key=["100", "20", "None", "-20", "-100"].index)
+        assert sorted(order) == sorted(map(str, priorities * 2))
+
+        found = client.cluster
+        remote = Cluster(
+            directory=None, urls=found.urls, token=role_token(found.token, "submit"), ca=found.ca
+        )
+        with Client(remote) as submitter:
+            failing = submitter.submit("urgent.refuse", {"name": "eve"}, priority=7)
+            with pytest.raises(TaskFailed):
+                failing.result(120)
+            assert (failing.status(), failing.progress(), failing.info().arguments) == ("dead", None, None)
+            with pytest.raises(Refused):
+                failing.why()
+        dead = client.handle(failing.id)
+        info = dead.info()
+        assert (info.handler, info.arguments, info.priority) == ("urgent.refuse", {"name": "eve"}, 7)
+        assert [(each.node, each.ending, each.error, each.error_class) for each in info.attempts] == [
+            ("n1", ending, f"Refused: eve, attempt {number}", "tests.support.urgent_app.Refused")
+            for number, ending in ((1, "retry"), (2, "dead"))
+        ]
+
+        dead.retry()
+        moved = client.submit("urgent.note", {"name": "moved"}, priority=7, delay="1h", then="enqueue")
+        moved.reschedule(delay=0)
+        child = client.handle(client.submit("urgent.parent", {}).result(120))
+        (typed,) = cluster.cli("submit", "urgent.note", "--body", '{"name": "typed"}', "--priority", "7")[
+            "ids"
+        ]
+        moved.result(120)
+        assert [each.info().priority for each in (dead, moved, child, client.handle(typed))] == [7] * 4
