@@ -34,7 +34,7 @@ from oncekeeper.errors import (
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
 from oncekeeper.letters import ON_DEAD, ON_HELD, Letter
-from oncekeeper.message.envelope import TaskBatch, check_options
+from oncekeeper.message.envelope import TaskBatch, check_key, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.together import Together
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 H = TypeVar("H", bound=Hook)
 C = TypeVar("C", bound=Answer)
 
@@ -81,6 +82,8 @@ class Submitter(Generic[P, R]):
         """
         signature = self.handler.signature
         body = signature.encode(signature.bind(args, kwargs))
+        if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
+            return self._put_one(transaction, body)
         client, options = self._app.client, self._options
         if (task := client._single(self.handler.name, self._queue, body, options)) is not None:
             try:
@@ -98,31 +101,65 @@ class Submitter(Generic[P, R]):
         connection of a database driver. The nodes take the task after the commit; until then the cluster does not
         know it. Raises InvalidTask if an argument is wrong, or if no transaction has begun.
         """
-        outbox, signature, options = self._app.outbox, self.handler.signature, self._options
-        if outbox is None:
+        if self._app.outbox is None:
             raise InvalidHandler(
                 f"{self.handler.name}: submit_in needs the database whose transactions submit tasks: "
                 f'App("{self._app.name}", outbox=engine)'
             )
-        body = signature.encode(signature.bind(args, kwargs))
+        signature = self.handler.signature
+        return self._put_one(transaction, signature.encode(signature.bind(args, kwargs)))
+
+    def _transaction_here(self) -> object | None:
+        outbox = self._app.outbox
+        return None if outbox is None else outbox.transaction_here(self._options.submit_now)
+
+    def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
         from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
 
-        # The program may have no access to the cluster, so make the client only when it is needed.
-        key = options.key or uuid.uuid4().hex
+        key = self._options.key or uuid.uuid4().hex
+        outbox = self._put(transaction, [body], [key])
         own_row = partial(outbox.refusal, self.handler.name, self._queue, key, body.decode())
-        client = LateClient(lambda: self._app.client, own_row, has_key=bool(options.key))
-        now_ms = self._app.wall_ms()
-        names = self._app.name, self.handler.name, self._queue, key
+        # The program may have no access to the cluster, so make the client only when it is needed.
+        client = LateClient(lambda: self._app.client, own_row, has_key=bool(self._options.key))
+        return Handle(client, keyed_id(self._queue, key), self.handler.signature)
+
+    def _put_many(self, transaction: object, bodies: list[bytes], keys: Iterable[str] | None) -> Handles[R]:
+        from oncekeeper.sql.late_client import LateClient
+
+        chosen = [uuid.uuid4().hex for _ in bodies] if keys is None else list(islice(keys, len(bodies)))
+        if len(chosen) < len(bodies):
+            raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
+        for key in chosen:
+            check_key(key)
+        self._put(transaction, bodies, chosen)
+        ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
+        return Handles(LateClient(lambda: self._app.client), [ids], self.handler.signature)
+
+    def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
+        """Inserts tasks into the outbox, and returns it."""
+        outbox, options, now_ms = self._app.outbox, self._options, self._app.wall_ms()
+        assert outbox is not None
         traceparent, tracestate = trace_context()
-        entry = (*names, body.decode(), options.ttr_ms, options.when(now_ms), options.then, traceparent)
-        outbox.put(transaction, entry, options.after, options.if_fails, now_ms, tracestate, options.priority)
-        return Handle(client, keyed_id(self._queue, key), signature)
+        names = self._app.name, self.handler.name, self._queue
+        shared = options.ttr_ms, options.when(now_ms), options.then, traceparent
+        further = options.after, options.if_fails, now_ms, tracestate, options.priority
+        pairs = zip(keys, bodies, strict=True)
+        outbox.put(
+            transaction, [outbox.row((*names, key, body.decode(), *shared), *further) for key, body in pairs]
+        )
+        return outbox
+
+    async def _in_thread(self, submit: Callable[[], T]) -> T:
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        outbox = self._app.outbox
+        return await (asyncio.to_thread(submit) if outbox is None else outbox.call_async(submit))
 
     async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Like ``submit``, but does not block the event loop while the disk writes."""
-        import asyncio  # not at the top: programs without an event loop would wait for its import
-
         client = self._app._clients.get("")  # making a client here would read files, and block the loop
+        if self._app.outbox is not None and self._app.outbox.takes_submits:
+            client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
         if client is not None and not is_mocked and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
@@ -132,7 +169,7 @@ class Submitter(Generic[P, R]):
                     return self._handle(client, task, await client._put_async((task,)))
                 except KeyConflict as conflict:
                     self._as_first(conflict, task.keys, task.bodies)  # raises, unless ``submit`` can store it
-        return await asyncio.to_thread(self.submit, *args, **kwargs)
+        return await self._in_thread(lambda: self.submit(*args, **kwargs))
 
     def submit_many(
         self,
@@ -151,6 +188,8 @@ class Submitter(Generic[P, R]):
             raise InvalidTask("key", ONE_KEY, self.handler.name)
         parts: list[Ids] = []
         chunks: Iterable[list[bytes]] = self._chunks(items)
+        if (transaction := self._transaction_here()) is not None:
+            return self._put_many(transaction, [body for bodies in chunks for body in bodies], keys)
         if isinstance(items, Sequence):
             chunks = list(chunks)
         client, signature = self._app.client, self.handler.signature
@@ -174,9 +213,7 @@ class Submitter(Generic[P, R]):
         keys: Iterable[str] | None = None,
     ) -> Handles[R]:
         """Like ``submit_many``, but runs in a thread."""
-        import asyncio
-
-        return await asyncio.to_thread(self.submit_many, items, keys=keys)
+        return await self._in_thread(lambda: self.submit_many(items, keys=keys))
 
     def _handle(self, client: Client, task: TaskBatch, known: int | None) -> Handle[R]:
         task_id = task.ids.keys[0] if task.ids.keys else task.ids.runs[0][0]
@@ -384,9 +421,9 @@ class App:
         if outbox is not None:
             # Not at the top: SQLAlchemy is slow to import, and may not be installed.
             import oncekeeper.sql.late_client  # noqa: F401 - now, because an upgrade may replace the files later
-            from oncekeeper.sql.outbox import DatabaseOutbox
+            from oncekeeper.sql.engine_outbox import EngineOutbox
 
-            self.outbox = DatabaseOutbox(name, outbox, self.handlers)
+            self.outbox = EngineOutbox(name, outbox, self.handlers)
         self.queues: dict[str, QueueLimit] = {}
         self.start_hooks: list[Hook] = []
         self.stop_hooks: list[Hook] = []
@@ -443,7 +480,10 @@ class App:
             first = given if isinstance(given, Task) else None
             if first is not None:
                 function = first.handler.function
-            handler = self._make(f"{self.name}.{_name_of(function, name)}", function, options)
+            short = _name_of(function, name)
+            handler = self._make(
+                f"{self.name}.{name or self.default_name(function, short)}", function, options
+            )
             self._register(handler)
             if first is not None:
                 first.handler.aliases.append(handler)
@@ -451,6 +491,11 @@ class App:
             return (AsyncTask if handler.is_async else SyncTask)(self, handler)
 
         return decorate if function is None else decorate(function)
+
+    def default_name(self, function: Callable[..., Any], short: str) -> str:
+        """Returns what follows the application's name in the name of a handler without ``name=``. That is
+        ``short``, the function's own name, unless a subclass says otherwise."""
+        return short
 
     def queue(
         self,
@@ -499,10 +544,9 @@ class App:
         handler.middleware = self._middleware
         handler.owns_tasks = not self.submit_now
         strategy: Any = handler.strategy
-        if (
-            self.outbox is not None and handler.owns_tasks and hasattr(strategy, "put_owned")
-        ):  # only the strategy of checks.sql has put_owned
-            strategy.put_owned = partial(self.outbox.put_owned, lambda: self.client)
+        put_owned = getattr(self.outbox, "put_owned", None)  # only an engine's outbox and checks.sql have it
+        if put_owned is not None and handler.owns_tasks and hasattr(strategy, "put_owned"):
+            strategy.put_owned = partial(put_owned, lambda: self.client)
         self.handlers[handler.name] = handler
 
     def on_dead(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
@@ -615,6 +659,8 @@ class App:
         Raises InvalidTask on Kafka, which cannot store all or none, unless the tasks belong to a running task.
         Otherwise it raises the same errors as ``submit``.
         """
+        if self.outbox is not None and self.outbox.transaction_here(submit_now) is not None:
+            raise InvalidTask("together", "is not for tasks in the outbox: submit them in one transaction")
         return self.client.together(once, submit_now)
 
     def use(self, client: Client | None) -> Client | None:

@@ -4,6 +4,8 @@
 the handler's own transaction. So the mark exists if, and only if, the effect was committed. It also prevents a
 second effect: a transaction of a task that has a mark already cannot commit.
 
+``django`` does the same for handlers that write through Django.
+
 ``file`` is for handlers whose effect is one file. The handler writes it under another name, and renames it when it
 is complete.
 
@@ -17,7 +19,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -37,9 +39,10 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
+    from oncekeeper.django.marks import DjangoMarks
     from oncekeeper.sql.marks import SqlMarks
 
-__all__ = ["CheckStrategy", "Found", "file", "http", "sql"]
+__all__ = ["CheckStrategy", "Found", "django", "file", "http", "sql"]
 
 ANSWER_BYTES_MAX = 1 << 20
 ABSENT_S_MAX = 240
@@ -80,6 +83,21 @@ def sql(
     from oncekeeper.sql.marks import SqlMarks
 
     return SqlMarks(engine, table, must_mark, result)
+
+
+def django(
+    using: str = "default", *, result: Callable[..., Any] | None = None, repeatable: Collection[str] = ()
+) -> DjangoMarks:
+    """Runs each task in one ``transaction.atomic(using)`` of Django, which also inserts the task's mark.
+
+    It needs ``oncekeeper.django``, PostgreSQL or SQLite, and a handler that is not async. The transaction has what
+    the handler writes and submits in its own thread. A write to another of Django's databases is refused, unless
+    ``repeatable`` names that database. If the worker dies while functions of ``on_commit`` run, the task stays in
+    doubt. ``result``: as for ``checks.sql``.
+    """
+    from oncekeeper.django.marks import DjangoMarks  # only programs that use Django import it
+
+    return DjangoMarks(using, result, repeatable)
 
 
 class FileCheck:

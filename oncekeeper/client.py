@@ -14,7 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack
 from urllib.parse import urlencode
 
 import msgspec
@@ -110,12 +110,18 @@ class Client(TaskQueries, OwnedWrites):
     the variable ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``timeout_s`` limits each request to a node.
     """
 
+    guards: ClassVar[list[Callable[[], None]]] = []
+    """Called before a client without ``cluster`` looks for one. Each may raise NoCluster: so a framework can keep
+    its tests away from the real cluster."""
+
     def __init__(
         self,
         cluster: str | os.PathLike[str] | Cluster | None = None,
         *,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
+        for guard in self.guards if cluster is None else ():
+            guard()
         self.cluster = cluster if isinstance(cluster, Cluster) else find_cluster(cluster)
         self._plugin: LogPlugin | None = None
         if self.cluster.log is not None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import datetime
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -23,7 +24,7 @@ from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop
 from oncekeeper.chaos.testing.memory_client import InMemoryClient
 from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, MemoryNode
 from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
-from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
+from oncekeeper.chaos.testing.world import EPOCH_MS, STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
@@ -53,15 +54,25 @@ class InMemoryCluster:
     have their own clients again.
 
     ``hooks``: call the functions of ``worker_start`` when an application is first used, and those of
-    ``worker_stop`` at the end.
+    ``worker_stop`` at the end. ``start``: the time at which the clock begins. ``schedules``: whether they fire.
     """
 
-    def __init__(self, nodes: int = 3, partitions: int = PARTITIONS, *, hooks: bool = False) -> None:
+    def __init__(
+        self,
+        nodes: int = 3,
+        partitions: int = PARTITIONS,
+        *,
+        hooks: bool = False,
+        start: datetime | None = None,
+        schedules: bool = True,
+    ) -> None:
         if nodes < 1:
             raise ValueError(f"nodes={nodes} must be at least 1")
         self.session_timeout_ms = SESSION_TIMEOUT_MS
         self._members: dict[str, MemoryNode] = {}
-        self._world = MemoryWorld(partitions, self._members)
+        epoch_ms = EPOCH_MS if start is None else round(start.timestamp() * 1000)
+        self._world = MemoryWorld(partitions, self._members, epoch_ms)
+        self._has_schedules = schedules
         self.client = InMemoryClient(self._world, self.run_until_settled)
         self._clients: dict[App, Client | None] = {}  # the clients that the applications had before
         self._handlers: dict[str, Handler] = {}
@@ -88,7 +99,8 @@ class InMemoryCluster:
             self._world.calls[name], self._world.infos[name] = calls, calls.info
         for member in self._live():
             member.know_handlers()
-        self._schedules.declare()
+        if self._has_schedules:
+            self._schedules.declare()
         for hook in app.start_hooks if self._has_hooks else ():
             beside_the_loop(partial(call_hook, hook, self._loop.loop))
 

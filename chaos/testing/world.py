@@ -58,7 +58,8 @@ class WorldListener(Protocol):
 class MemoryWorld:
     """What the nodes share. ``nodes`` is the cluster's own dictionary, to which the cluster still adds nodes."""
 
-    def __init__(self, partitions: int, nodes: Mapping[str, WorldListener]) -> None:
+    def __init__(self, partitions: int, nodes: Mapping[str, WorldListener], epoch_ms: int = EPOCH_MS) -> None:
+        self._epoch_ms = epoch_ms
         self.nodes = nodes
         self.now_ms = 1_000
         self.ledger = Ledger(1, LedgerSettings(advance_ms_max=STEP_MS_MAX))
@@ -76,7 +77,7 @@ class MemoryWorld:
     @property
     def wall_ms(self) -> int:
         """Milliseconds of the epoch on the virtual clock, which starts with the year 2026."""
-        return EPOCH_MS + self.now_ms
+        return self._epoch_ms + self.now_ms
 
     def live(self) -> list[WorldListener]:
         return [node for node in self.nodes.values() if node.alive]

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from oncekeeper.errors import InvalidHandler, OncekeeperError
+from oncekeeper.errors import InvalidHandler
 from oncekeeper.log.postgresql.urls import is_postgres
-from oncekeeper.message.formats import table_format, too_new
+from oncekeeper.message.formats import table_format
+from oncekeeper.sql.database import DIALECTS, Execute, check_format
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 _IDLE = 0  # psycopg's and psycopg2's name for "no transaction has begun"
-TABLE_FORMAT = 1
-DIALECTS = ("postgresql", "sqlite")
 _SERVERS = re.compile(r"([^@]*@|)([^@/?,]*,[^@/?]*)([/?][^@]*|)")  # user, several servers, the rest
 
 
@@ -69,6 +69,14 @@ def inner(engine: sa.Engine | AsyncEngine) -> sa.Engine:
     return engine if isinstance(engine, sa.Engine) else engine.sync_engine
 
 
+def executor(connection: sa.Connection) -> Execute:
+    def execute(statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
+        found = connection.execute(sa.text(statement), list(parameters) or None)
+        return found.all() if found.returns_rows else ()
+
+    return execute
+
+
 def is_autocommit(target: sa.Engine | sa.Connection) -> bool:
     driver = target.connection.dbapi_connection if isinstance(target, sa.Connection) else None
     # SQLite's driver cannot tell yet, because an application's own listener may still send the BEGIN.
@@ -111,8 +119,7 @@ def check_dialect(engine: sa.Engine, what: str) -> None:
 def create_table(connection: sa.Connection, table: sa.Table) -> None:
     """Creates the table if there is none. Ends the transaction. Raises OncekeeperError if a newer release has
     changed the table."""
-    if why := too_new(table_format(connection, table), TABLE_FORMAT):
-        raise OncekeeperError(f"table {table.name}: {why}")
+    check_format(table.name, table_format(connection, table))
     try:
         table.create(connection, checkfirst=True)
         connection.commit()

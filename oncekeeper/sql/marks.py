@@ -29,8 +29,6 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
-from datetime import UTC, datetime
-from enum import Enum
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
@@ -40,13 +38,14 @@ from sqlalchemy import event
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from oncekeeper.connection.discovery import CLUSTER_VARIABLE, find_cluster
 from oncekeeper.context import CurrentTask, running_task
-from oncekeeper.errors import AlreadyExecuted, CommitUnknown, InvalidHandler, SecondTransaction
+from oncekeeper.errors import InvalidHandler, SecondTransaction
 from oncekeeper.handlers import Found, Handler
 from oncekeeper.sql import transactions
-from oncekeeper.sql.engines import DIALECTS, create_table, inner, is_autocommit, opened
-from oncekeeper.submits.owned import Submit, owned_by
+from oncekeeper.sql.database import DIALECTS
+from oncekeeper.sql.engines import create_table, executor, inner, is_autocommit, opened
+from oncekeeper.sql.mark_table import MarkedRun, MarkTable, StandingMark, cluster_of_marks
+from oncekeeper.submits.owned import Submit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -86,15 +85,6 @@ _BUSY_SET = "oncekeeper_busy_set"
 _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\S+)")  # as SQLAlchemy writes it
 _READS = ("SELECT", "WITH", "VALUES", "EXPLAIN")
 _OUTSIDE = ("PRAGMA", "VACUUM", "ATTACH", "DETACH", "BEGIN", "COMMIT", "END", "ROLLBACK")
-
-
-class _Outcome(Enum):
-    """What this run of the handler knows about the task's mark."""
-
-    NONE = 1
-    UNKNOWN = 2  # the connection was lost during the commit
-    COMMITTED = 3  # by this run
-    FOUND = 4  # by an earlier run
 
 
 class SqlMarks:
@@ -216,8 +206,7 @@ class SqlMarks:
         if self._ready_in == os.getpid():
             return
         if self._cluster is None:
-            # Nodes set the variable for their workers. Without it, as in tests, marks have "" for the cluster.
-            self._cluster = find_cluster().cluster_id if os.environ.get(CLUSTER_VARIABLE) else ""
+            self._cluster = cluster_of_marks()
         with engine.connect() as connection:
             if self._table.schema is None and not self._sqlite:
                 # Always name the schema, because a handler may set another search_path. If the table exists
@@ -228,22 +217,17 @@ class SqlMarks:
         self._ready_in = os.getpid()
 
     def _insert(self, connection: sa.Connection, task: CurrentTask) -> None:
-        row = {"fence": task.fence, "at": datetime.now(UTC), "partial": False, **self._key(task)}
-        connection.execute(self._table.insert().values(row))
+        self._marks.insert(executor(connection), task)
 
-    def _key(self, task: CurrentTask) -> dict[str, Any]:
-        return {"cluster": self._cluster or "", "task_id": task.id_text}
+    def _standing(self, connection: sa.Connection, task: CurrentTask) -> StandingMark | None:
+        return self._marks.standing(executor(connection), task)
 
-    def _is(self, task: CurrentTask) -> sa.ColumnElement[bool]:
-        key, columns = self._key(task), self._table.c
-        return sa.and_(columns.cluster == key["cluster"], columns.task_id == key["task_id"])
-
-    def _standing(self, connection: sa.Connection, task: CurrentTask) -> Any:
-        """Returns the task's mark, with its ``fence`` and whether it is ``partial``; None if there is none."""
-        columns = self._table.c
-        return connection.execute(
-            sa.select(columns.fence, columns.partial).where(self._is(task))
-        ).one_or_none()
+    @property
+    def _marks(self) -> MarkTable:
+        dialect = self._engine.dialect
+        # Undo the escaping of percent signs, which ``executor`` does again. A colon would begin a parameter.
+        name = dialect.identifier_preparer.format_table(self._table).replace("%%", "%").replace(":", r"\:")
+        return MarkTable(name, dialect.name, self._cluster or "")
 
     def unmarked(self, task: CurrentTask) -> str:
         """Returns a remark for a run that returned without a mark: it had nothing to write, or wrote by another way
@@ -306,28 +290,27 @@ class SqlMarks:
             if isinstance(error, IntegrityError):
                 raise self._refusal(lent, recording) from error
             raise
-        recording.outcome = _Outcome.UNKNOWN
+        recording.committing()
         try:
             lent.dbapi_connection.commit()
         except BaseException as error:
             dialect = self._engine.dialect
             is_answer = isinstance(error, dialect.loaded_dbapi.Error)
             if is_answer and not dialect.is_disconnect(cast(Any, error), lent.dbapi_connection, None):
-                recording.outcome = _Outcome.NONE  # the database has rolled back
+                recording.refused()
             else:
                 owned.commit_lost(transaction, submits)
             raise
-        recording.outcome = _Outcome.COMMITTED
-        owned.committed(submits, in_outbox)
+        recording.committed(submits, in_outbox)
 
     def _refusal(self, lent: Any, recording: _Recording) -> Exception:
         """Returns the error to raise when the mark could not be inserted. Leaves no transaction open."""
         text = recording.task.id_text
         connection = self._connection(lent)
-        if recording.outcome is _Outcome.COMMITTED:
+        if recording.has_committed:
             # Note in the mark that the effect is partial. Otherwise the next attempt finds the mark, and half of
             # the effect counts as all of it.
-            connection.execute(self._table.update().where(self._is(recording.task)).values(partial=True))
+            self._marks.set_partial(executor(connection), recording.task, True)
             lent.dbapi_connection.commit()
         mark = self._standing(connection, recording.task)
         lent.rollback()
@@ -336,10 +319,7 @@ class SqlMarks:
                 f"task {text}: the handler commits a second transaction, which was rolled back; one mark "
                 "cannot tell of two: put the effect into one transaction, or submit the rest as a task"
             )
-        recording.outcome = _Outcome.FOUND
-        if mark is not None:
-            recording.owned.committed_before(mark.fence)
-        return AlreadyExecuted(f"task {text} has taken effect before; this transaction was rolled back")
+        return recording.found(mark)
 
     def _connection(self, lent: Any) -> sa.Connection:
         """Returns a connection that uses the open transaction of ``lent``, and calls no listeners of the
@@ -435,16 +415,10 @@ class SqlMarks:
             raise sa.exc.OperationalError("BEGIN IMMEDIATE", None, error) from error
 
 
-class _Recording:
-    """One run of a handler, and what became of its mark."""
-
-    __slots__ = ("_token", "lock_holder", "marks", "note", "outcome", "owned", "sessions", "task")
-
+class _Recording(MarkedRun):
     def __init__(self, marks: SqlMarks, task: CurrentTask) -> None:
+        super().__init__(task)
         self.marks = marks
-        self.task = task
-        self.owned = owned_by(task)
-        self.outcome = _Outcome.NONE
         self.note = ""
         self.lock_holder: Any = None  # SQLite: the connection that holds the write lock
         self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -462,21 +436,9 @@ class _Recording:
         if self._token is not None:
             _recording.reset(self._token)
         self._close_sessions()
-        if error is None and self.outcome is _Outcome.NONE:
+        if error is None and self.has_no_mark:
             self.note = self.marks.unmarked(self.task)
-        if not isinstance(error, (Exception, asyncio.CancelledError)):
-            return
-        if isinstance(error, (AlreadyExecuted, SecondTransaction)):
-            return
-        # The handler raised another error, perhaps after it had caught ours. Raise ours again, because it says what
-        # became of the task.
-        text = self.task.id_text
-        if self.outcome is _Outcome.FOUND:
-            raise AlreadyExecuted(f"task {text} has taken effect before") from error
-        if self.outcome is _Outcome.UNKNOWN:
-            raise CommitUnknown(
-                f"task {text}: the connection was lost in the COMMIT, so the effect may stand: {error}"
-            ) from error
+        self.explain(error)
 
     def _close_sessions(self) -> None:
         """Closes sessions that the handler left open, such as a scoped_session. They still hold what the handler

@@ -8,7 +8,7 @@ without affecting the others.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -61,6 +61,22 @@ COLUMNS = ("app", "handler", "queue", "task_key", "body", "ttr_ms", "due_ms", "t
 """The columns of a row that the submitter fills, in the order of ``Entry``."""
 
 
+class StoredRow(NamedTuple):
+    """A row as the table has it. SQLite does not check the types."""
+
+    number: int
+    app: str
+    handler: str
+    queue: str
+    task_key: str
+    body: str
+    ttr_ms: int
+    due_ms: int
+    then: str
+    traceparent: str
+    refused: str | None = None
+
+
 def row_of(
     entry: Entry,
     after: Ids,
@@ -79,13 +95,19 @@ def row_of(
     return values
 
 
+def arguments_text(app: str, body: str) -> bytes:
+    """Returns the JSON text of a task's arguments, from the columns ``app`` and ``body`` of its row."""
+    text = body.encode()
+    return bytes(msgspec.json.decode(text, type=Dependent).body) if app.endswith(DEPENDENT) else text
+
+
 def rows_of_group(app: str, cluster_id: str, batch: TaskBatch) -> Iterator[dict[str, Any]]:
     for at in range(0, len(batch), _GROUP_TASKS):
         body = encode_batch(batch.part(at, min(_GROUP_TASKS, len(batch) - at))).decode()
         yield row_of((app + GROUP, batch.handler, batch.queue, cluster_id, body, 0, 0, "", ""), NO_IDS, "")
 
 
-def _store_group(client: Client, row: Any) -> None:
+def _store_group(client: Client, row: StoredRow) -> None:
     """Raises InvalidTask."""
     if row.task_key != client.cluster_id:
         raise InvalidTask("task_key", "names another cluster, and here the same ids are other tasks")
@@ -128,7 +150,7 @@ class _Task(msgspec.Struct):
     body: bytes
 
 
-def store_rows(client: Client, rows: Iterable[Any], handlers: Mapping[str, Handler]) -> dict[int, str]:
+def store_rows(client: Client, rows: Iterable[StoredRow], handlers: Mapping[str, Handler]) -> dict[int, str]:
     """Stores the tasks of these rows. Of several rows with the same key, the one with the lowest number counts.
     Returns the reason for each row that the cluster does not take, by its number."""
     refused: dict[int, str] = {}
@@ -151,10 +173,10 @@ def store_rows(client: Client, rows: Iterable[Any], handlers: Mapping[str, Handl
     return refused
 
 
-def _task_of(row: Any) -> tuple[_Shared, _Task]:
+def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
     """Raises InvalidTask for mistakes that ``Client.store`` does not look for."""
     try:
-        found = msgspec.convert(row, _Columns, from_attributes=True)
+        found = msgspec.convert(row._asdict(), _Columns)
         body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
         priority = None
         if found.app.endswith(DEPENDENT):

@@ -33,7 +33,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.message.times import wall_ms
 from oncekeeper.sql import late_client, outbox
-from oncekeeper.sql.outbox import TABLE
+from oncekeeper.sql.outbox_table import TABLE
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
 
@@ -389,7 +389,7 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
         monkeypatch.undo()
         eventually("another worker gets the row", lambda: table.move(other) == 1)
 
-    monkeypatch.setattr("oncekeeper.sql.outbox.SILENT_S", 1.0)
+    monkeypatch.setattr("oncekeeper.sql.outbox_table.SILENT_S", 1.0)
     suspended: Any = Stored(sleep)
     with pytest.raises(sa.exc.DBAPIError):
         table.move(suspended)

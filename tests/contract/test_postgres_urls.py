@@ -15,8 +15,8 @@ from oncekeeper.node.cluster.settings import check_history
 from oncekeeper.node.history.model import HistoryAway
 from oncekeeper.node.history.postgres import HistoryDatabase, open_history
 from oncekeeper.node.history.postgres_copy import analyze, drop_partitions, make_partitions
+from oncekeeper.sql.engine_outbox import EngineOutbox
 from oncekeeper.sql.engines import inner, opened
-from oncekeeper.sql.outbox import DatabaseOutbox
 from tests.support.log_suite import run
 from tests.support.postgres import PostgresServer, add_guest, running_server
 
@@ -55,7 +55,7 @@ def test_one_url_serves_log_history_and_outbox(form: str, ports: dict[str, int],
         assert reader.attempts(1) == []
         assert db.info.get_parameters()["connect_timeout"] == ("17" if "connect_timeout" in url else "3")
     engine = inner(opened(url))
-    DatabaseOutbox("shop", engine).create()
+    EngineOutbox("shop", engine).create()
     with engine.begin() as connection:
         assert connection.exec_driver_sql("DELETE FROM public.oncekeeper_outbox").rowcount == 0
     engine.dispose()

@@ -13,6 +13,7 @@ FOLDERS = ("dedup", "raft", "oncekeeper", "worker", "node", "console", "cli", "c
 
 LINES: Sequence[Sequence[str]] = (
     ("chaos/cli.py", "node/cli.py", "oncekeeper/__main__.py"),
+    ("oncekeeper/django/management", "oncekeeper/django/testing.py"),
     ("chaos/bench", "chaos/demo", "chaos/report.py"),
     ("chaos/local_kafka", "chaos/scenarios", "chaos/simulation"),
     ("cli",),

@@ -210,7 +210,7 @@ READERS_OWN = {
     "test_cluster.py", "test_mended.py", "test_receipt.py",
 }  # fmt: skip
 """Files that the documentation lets its readers write."""
-OTHERS = {"__init__.py", "conftest.py", "coverage.py", "setup.py", "sitecustomize.py"}
+OTHERS = {"manage.py", "__init__.py", "conftest.py", "coverage.py", "setup.py", "sitecustomize.py"}
 """Names of libraries, and of files that Python itself looks for."""
 
 

@@ -28,7 +28,7 @@ from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.incarnation import Incarnations
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.pools.evidence import MANIFEST, read_testimony
-from oncekeeper.sql.outbox import DatabaseOutbox
+from oncekeeper.sql.engine_outbox import EngineOutbox
 from oncekeeper.submits import owned_records
 
 NEWER = "format=2 is newer than format=1, .* use the newer Oncekeeper"
@@ -55,7 +55,7 @@ def test_newer_deployments_are_refused_and_not_called_damaged(tmp_path: Path) ->
 
 def test_a_newer_table_in_the_users_database_is_refused(tmp_path: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path / 'shop.db'}")
-    outbox = DatabaseOutbox("shop", engine)
+    outbox = EngineOutbox("shop", engine)
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE oncekeeper_formats AS SELECT 'other' AS name, 2 AS format")
     outbox.create()

@@ -1,0 +1,31 @@
+"""What an adapter for another database library builds on, as ``oncekeeper.django`` does.
+
+It implements ``UserDatabase`` with the library's own connections, and ``DatabaseOutbox.put`` for its transactions.
+Its check strategy keeps its marks in a ``MarkTable``. Nothing here imports a database library.
+"""
+
+import oncekeeper.sql.late_client  # noqa: F401 - now, because an upgrade may replace the files later
+from oncekeeper.context import running_task
+from oncekeeper.message.formats import FORMATS_TABLE
+from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_format
+from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
+from oncekeeper.sql.outbox import DatabaseOutbox
+from oncekeeper.sql.outbox_rows import arguments_text
+from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
+from oncekeeper.sql.outbox_table import insert_rows
+
+__all__ = [
+    "DIALECTS",
+    "FORMATS_TABLE",
+    "OUTBOX_TABLE",
+    "DatabaseOutbox",
+    "Execute",
+    "MarkTable",
+    "MarkedRun",
+    "UserDatabase",
+    "arguments_text",
+    "check_format",
+    "cluster_of_marks",
+    "insert_rows",
+    "running_task",
+]

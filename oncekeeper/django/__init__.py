@@ -1,0 +1,20 @@
+"""Oncekeeper in a Django project: add "oncekeeper.django" to INSTALLED_APPS (docs/start/django.md).
+
+``app`` is the project's App, and ``task`` is ``app.task``. They are made at their first use, because Django imports
+this package before it has loaded the applications.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from oncekeeper.django.project import app, task
+
+__all__ = ["app", "task"]
+
+if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.project"), name)

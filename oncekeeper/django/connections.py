@@ -1,0 +1,71 @@
+"""Closes Django's connections around each task, as Django does around each request."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from asgiref.sync import SyncToAsync
+from django.db import close_old_connections, connections, reset_queries
+
+from oncekeeper.app import App
+from oncekeeper.context import CurrentTask
+from oncekeeper.django.isolation import is_testing
+
+
+def look_after_connections(app: App) -> None:
+    running_async = 0  # only the event loop changes it
+
+    @app.middleware
+    def django_connections(task: CurrentTask) -> Generator[None, None, None]:
+        nonlocal running_async
+        handler = app.handlers[task.handler]
+        if is_testing():
+            yield from _in_a_test()
+        elif handler.is_async:
+            # All async tasks of a process share the thread of sync_to_async, and its connections. Another task may
+            # be reading from a cursor there, so only the first and the last task close a connection that works.
+            in_that_thread = SyncToAsync.single_thread_executor.submit
+            in_that_thread(_close_broken if running_async else _close_old)
+            running_async += 1
+            try:
+                yield
+            finally:
+                running_async -= 1
+                in_that_thread(_close_broken if running_async else _close_old)
+        else:
+            _close_old()
+            try:
+                yield
+            finally:
+                # A process for "cpu" or ``isolate`` never ends for being idle, so it keeps no connection.
+                (_close_old if handler.kind == "io" else _close_all)()
+
+    app.worker_start(_close_all)  # what the import has opened
+    app.thread_stop(_close_all)
+    app.worker_stop(_close_all)
+
+
+def _close_old() -> None:
+    reset_queries()
+    close_old_connections()
+
+
+def _close_broken() -> None:
+    for each in connections.all(initialized_only=True):
+        if each.connection is not None and each.errors_occurred and not each.is_usable():
+            each.close()
+
+
+def _close_all() -> None:
+    if not is_testing():
+        connections.close_all()
+
+
+def _in_a_test() -> Generator[None, None, None]:
+    """Leaves the test's connections open. A TestCase never commits, so this calls the task's ``on_commit``
+    functions."""
+    before = {each.alias: len(each.run_on_commit) for each in connections.all(initialized_only=True)}
+    yield
+    for each in connections.all(initialized_only=True):
+        while len(each.run_on_commit) > (first := before.get(each.alias, 0)):
+            each.run_on_commit.pop(first)[1]()

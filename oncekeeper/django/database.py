@@ -1,0 +1,109 @@
+"""One of Django's databases, as the outbox and the marks use it."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import lru_cache
+from typing import Any
+
+from django.db import Error, connections, transaction
+
+from oncekeeper.databases import FORMATS_TABLE, OUTBOX_TABLE, Execute, check_format
+from oncekeeper.django.conf import pool_size, vendor_of
+from oncekeeper.django.isolation import guard_database
+from oncekeeper.errors import OncekeeperError
+
+
+class DjangoDatabase:
+    """A UserDatabase. It asks Django for the connection each time, because each thread has its own."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self.dialect = vendor_of(alias)
+
+    @property
+    def connection(self) -> Any:
+        guard_database(connection := connections[self.alias])
+        return connection
+
+    @property
+    def file(self) -> str | None:
+        name = str(self.connection.settings_dict["NAME"])
+        is_file = self.dialect == "sqlite" and name != ":memory:" and not name.startswith("file:")
+        return os.path.realpath(name) if is_file else None
+
+    def execute(self, statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
+        with self.connection.cursor() as cursor:
+            if len(parameters) > 1:
+                cursor.executemany(_for_django(statement), parameters)
+                return ()
+            cursor.execute(_for_django(statement), parameters[0] if parameters and parameters[0] else None)
+            return cursor.fetchall() if cursor.description else ()
+
+    def check_table(self, table: str) -> None:
+        """Raises OncekeeperError if one of our tables is missing, or has a newer format."""
+        tables = self.connection.introspection.table_names()
+        if table not in tables:
+            raise OncekeeperError(
+                f"the table {table} is missing: run `manage.py migrate --database {self.alias}`"
+            )
+        if FORMATS_TABLE in tables:
+            query = f"SELECT format FROM {FORMATS_TABLE} WHERE name = :name"
+            for (found,) in self.execute(query, {"name": table}):
+                check_format(table, found)
+
+    def prepare(self) -> None:
+        with self._kept():
+            self.check_table(OUTBOX_TABLE)
+
+    @contextmanager
+    def transaction(self, writes: bool = True) -> Iterator[Execute]:
+        is_outermost = not self.connection.in_atomic_block  # it is not in a TestCase
+        with self._kept(), transaction.atomic(self.alias) if writes else nullcontext():
+            if writes and is_outermost and self.dialect == "postgresql":
+                self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            yield self.execute
+
+    def read(
+        self, statement: str, parameters: Mapping[str, Any], is_apart: bool = False
+    ) -> Sequence[Sequence[Any]]:
+        # With a savepoint, so that an error does not break the caller's transaction.
+        with (
+            self.borrowed(),
+            transaction.atomic(self.alias) if self.connection.in_atomic_block else nullcontext(),
+        ):
+            return self.execute(statement, parameters)
+
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Closes this thread's connection after the block, unless it was open before."""
+        was_open = self.connection.connection is not None
+        try:
+            yield
+        finally:
+            if not was_open:
+                self._close()
+
+    @contextmanager
+    def _kept(self) -> Iterator[None]:
+        """Keeps the connection after the block, unless it may be broken, or belongs to a pool."""
+        try:
+            yield
+        except Exception:
+            self._close()
+            raise
+        if pool_size(self.alias):
+            self._close()
+
+    def _close(self) -> None:
+        if not (connection := connections[self.alias]).in_atomic_block:
+            with suppress(Error):  # it is lost already
+                connection.close()
+
+
+@lru_cache(64)
+def _for_django(statement: str) -> str:
+    return re.sub(r":([a-z_]+)", r"%(\1)s", statement)

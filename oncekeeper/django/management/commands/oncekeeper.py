@@ -1,0 +1,99 @@
+"""Runs a command of ``oncekeeper`` for this project: `dev`, `cluster up`, `status` and all others."""
+
+from __future__ import annotations
+
+import sys
+from argparse import REMAINDER, ArgumentParser
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError
+
+from oncekeeper.cli.program import run
+from oncekeeper.django.isolation import is_testing
+
+APP = "oncekeeper.django:app"
+WITH_APP = (["dev"], ["cluster", "up"], ["cluster", "init"])
+WITH_FOLDER = (*WITH_APP, ["node", "join"])
+
+
+class Command(BaseCommand):
+    help = "Runs a command of oncekeeper with this project's tasks, such as dev, status or cluster up."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("arguments", nargs=REMAINDER)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Does not parse the options, because they are oncekeeper's. Django has read its own two already."""
+        words = argv[2:]
+        for option in ("--settings", "--pythonpath"):
+            if option in words:
+                del words[words.index(option) : words.index(option) + 2]
+            words = [each for each in words if not each.startswith(f"{option}=")]
+        try:
+            sys.exit(self._run(words))
+        except CommandError as error:
+            sys.exit(str(error))
+
+    def handle(self, *_: Any, arguments: list[str], **options: Any) -> None:
+        if code := self._run(arguments):
+            raise CommandError(f"oncekeeper {' '.join(arguments[:2])} has failed", returncode=code)
+
+    def _run(self, words: list[str]) -> int:
+        if is_testing():
+            raise CommandError(
+                "a test must not use the real cluster, so it cannot run `manage.py oncekeeper`"
+            )
+        if {"--help", "-h"} & set(words) or not _begins(words, WITH_FOLDER):
+            return run(words)
+        # Not before the other commands: they must work when the project is broken, and print only their own output.
+        self.check()
+        if _value(words, "--app-dir") is None:
+            words = [*words, "--app-dir", str(_project_folder())]
+        if words[0] == "dev":
+            _keep_tasks_of_dev(words)
+            return run([*words, APP])
+        is_named = _value(words, "--app") is not None or not _begins(words, WITH_APP)
+        return run(words if is_named else [*words, "--app", APP])
+
+
+def _keep_tasks_of_dev(words: list[str]) -> None:
+    """Makes a cluster of one node, if there is none. Otherwise `dev` would make one that it deletes at its end,
+    together with the tasks that it has taken from the outbox."""
+    # Not at the top: the other commands start faster without them.
+    from oncekeeper.cli.api import directory_of
+    from oncekeeper.cli.output import CliError
+    from oncekeeper.cli.preparing import prepare
+    from oncekeeper.node.cluster.directory import exists
+
+    try:
+        if exists(directory := directory_of(_value(words, "--dir") or _value(words, "--cluster"))):
+            return
+        if not settings.DEBUG:
+            raise CommandError(
+                "DEBUG is False, so this may be a database in production, and `dev` would take its tasks away from "
+                "the real nodes. Use the settings for development, or `manage.py oncekeeper cluster up`"
+            )
+        prepare(
+            directory, nodes=1, app=APP, app_dir=Path(_value(words, "--app-dir") or ""), log={}, tls=False
+        )
+    except CliError as error:
+        raise CommandError(str(error)) from None
+
+
+def _begins(words: list[str], commands: tuple[list[str], ...]) -> bool:
+    return any(words[: len(each)] == each for each in commands)
+
+
+def _value(words: list[str], option: str) -> str | None:
+    for word, following in zip(words, [*words[1:], ""], strict=True):
+        if word == option or word.startswith(f"{option}="):
+            return word.partition("=")[2] or following
+    return None
+
+
+def _project_folder() -> Path:
+    """Returns the folder from which the nodes can import the project."""
+    script = Path(sys.argv[0])
+    return script.parent if script.name == "manage.py" else Path()

@@ -1,0 +1,183 @@
+"""The strategy of ``checks.django``. oncekeeper/sql/marks.py explains the marks.
+
+Django commits each statement by itself, so a mark could not be a part of the handler's own transaction: there may
+be many, or none. Instead the whole handler runs in one ``atomic`` block, as a view does with ATOMIC_REQUESTS. The
+block begins with the mark. So a task that has one is not even started, and the check's own insert waits for a dead
+worker's transaction. The handler's submits are rows of the outbox in the same transaction.
+
+Functions of ``on_commit`` run after the commit, and nothing can run them again. So the mark says "partial" until
+they have ended. If the worker dies before that, the check has no answer, and a person decides.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import cached_property, partial
+from typing import Any
+
+from django.db import Error, IntegrityError, connections, transaction
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.databases import MarkedRun, MarkTable, cluster_of_marks
+from oncekeeper.django.conf import read_settings
+from oncekeeper.django.database import DjangoDatabase
+from oncekeeper.django.isolation import is_testing
+from oncekeeper.errors import InvalidHandler, SecondTransaction
+from oncekeeper.handlers import Found, Handler
+
+TABLE = "oncekeeper_effects"
+BUSY_TIMEOUT_MS = 30_000
+"""How long a handler waits for its turn to write to an SQLite file, at least."""
+CHECK_WAIT_MS = 10_000  # for a transaction that is still open; then the node asks again
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\b", re.IGNORECASE)
+
+_log = logging.getLogger("oncekeeper.checks")
+
+
+class DjangoMarks:
+    """Safe for threads."""
+
+    def __init__(self, using: str, result: Callable[..., Any] | None, repeatable: Collection[str]) -> None:
+        if not isinstance(using, str):
+            raise InvalidHandler(
+                f'checks.django takes the alias of a database, such as "default", not {using!r}'
+            )
+        self._using = using
+        self._result = result
+        self._unguarded = {using, *((repeatable,) if isinstance(repeatable, str) else repeatable)}
+
+    def verify(self, handler: Handler) -> None:
+        if handler.is_async:
+            raise InvalidHandler(
+                f"{handler.name}: Django has no transactions in async code, so checks.django needs a plain function"
+            )
+        if self._using not in read_settings().databases:
+            raise InvalidHandler(
+                f"{handler.name}: checks.django needs the database {self._using!r} to be PostgreSQL or SQLite, and "
+                'to be named in ONCEKEEPER["DATABASES"]'
+            )
+        if not connections.settings[self._using]["AUTOCOMMIT"]:
+            raise InvalidHandler(f"{handler.name}: checks.django cannot commit with AUTOCOMMIT = False")
+
+    @cached_property
+    def _database(self) -> DjangoDatabase:
+        return DjangoDatabase(self._using)
+
+    @cached_property
+    def _marks(self) -> MarkTable:
+        self._database.check_table(TABLE)
+        return MarkTable(TABLE, self._database.dialect, "" if is_testing() else cluster_of_marks())
+
+    @contextmanager
+    def recording(self, task: CurrentTask) -> Iterator[None]:
+        run, marks, execute = MarkedRun(task), self._marks, self._database.execute
+        connection = self._database.connection
+        self._wait_longer()
+        try:
+            with transaction.atomic(self._using):
+                self._insert(run)
+                transaction.on_commit(run.committed, self._using)
+                ours = len(connection.run_on_commit)
+                with self._no_other_writes(task):
+                    yield
+                has_more = len(connection.run_on_commit) > ours
+                self._before_commit(task, has_more)
+                run.committing()
+        except BaseException as error:
+            if not run.has_committed and not run.has_no_mark and self._is_refusal(error):
+                run.refused()
+            run.explain(error)
+            raise
+        if has_more:
+            try:
+                marks.set_partial(execute, task, False)
+            except Error as error:  # all has happened, so the task must not fail
+                _log.warning("the mark of task %s still says that it is partial: %s", task.id_text, error)
+
+    def _insert(self, run: MarkedRun) -> None:
+        try:
+            with transaction.atomic(self._using):
+                self._marks.insert(self._database.execute, run.task)
+        except IntegrityError as error:
+            mark = self._marks.standing(self._database.execute, run.task)
+            if mark is not None and mark.partial:
+                raise SecondTransaction(
+                    f"task {run.task.id_text} has committed its transaction before, but its functions of on_commit "
+                    "did not all end: they cannot be run again"
+                ) from error
+            raise run.found(mark) from error
+
+    def _before_commit(self, task: CurrentTask, has_more: bool) -> None:
+        """Raises if the transaction is broken. Otherwise it would be rolled back in silence, and the task would
+        count as executed."""
+        try:
+            if has_more:
+                self._marks.set_partial(self._database.execute, task, True)
+            else:
+                self._database.execute("SELECT 1")
+        except Error as error:
+            error.add_note(
+                "The handler has returned, but its transaction cannot commit. With checks.django, a statement "
+                "whose error the handler catches needs a `with transaction.atomic():` of its own."
+            )
+            raise
+
+    def _is_refusal(self, error: BaseException) -> bool:
+        """Whether the database has answered the commit with this error, and has not just lost the connection."""
+        if not isinstance(error, Error) or isinstance(error.__context__, Error):
+            return False
+        state = getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None) or ""
+        return self._database.dialect == "sqlite" or state.startswith(("22", "23", "40001", "40P01", "P0"))
+
+    def _wait_longer(self) -> None:
+        if self._database.dialect == "sqlite":
+            ((present_ms,),) = self._database.execute("PRAGMA busy_timeout")
+            self._database.execute(f"PRAGMA busy_timeout = {max(present_ms, BUSY_TIMEOUT_MS)}")
+
+    def _no_other_writes(self, task: CurrentTask) -> ExitStack:
+        """A router may send a write to another database. The mark would not keep that from happening twice."""
+        guards = ExitStack()
+        for alias in connections.settings.keys() - self._unguarded:
+            guards.enter_context(connections[alias].execute_wrapper(partial(_refuse_write, task, alias)))
+        return guards
+
+    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
+        """Returns whether the task has a mark; None if the database does not answer, or if the mark is partial."""
+        database = self._database
+        try:
+            with database.borrowed():
+                if (mark := self._marks.standing(database.execute, task)) is None:
+                    if self._can_insert(task):
+                        return False
+                    mark = self._marks.standing(database.execute, task)
+                if mark is None or mark.partial:
+                    return None
+                return True if self._result is None else Found(self._result(**arguments))
+        except Error:
+            if not database.connection.in_atomic_block:
+                database.connection.close()
+            return None  # the node asks again later, and finally leaves it to a person
+
+    def _can_insert(self, task: CurrentTask) -> bool:
+        """Waits for the dead worker's transaction, which may still commit."""
+        try:
+            with transaction.atomic(self._using):
+                if self._database.dialect == "postgresql":
+                    self._database.execute(f"SET LOCAL lock_timeout = {CHECK_WAIT_MS}")
+                self._marks.insert(self._database.execute, task)
+                transaction.set_rollback(True, self._using)
+        except IntegrityError:
+            return False
+        return True
+
+
+def _refuse_write(task: CurrentTask, alias: str, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
+    if _WRITE.match(str(sql)):
+        raise SecondTransaction(
+            f"task {task.id_text} writes to the database {alias!r}, which does not have its mark. Use "
+            f"checks.django({alias!r}), or checks.django(repeatable=[{alias!r}]) if that write may happen twice"
+        )
+    return execute(sql, *rest)

@@ -1,0 +1,1 @@
+"""Makes the tables of the outbox and of the marks."""

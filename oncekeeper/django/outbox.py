@@ -1,0 +1,151 @@
+"""Sends a plain ``submit`` through the outbox, on Django's own connection.
+
+where the submit is made                            what happens with the task
+in a transaction of a database with an outbox       its row is inserted in that transaction
+in a transaction of another database only           it is stored after the commit, by ``on_commit``
+outside of transactions, in a handler               it belongs to the running task, as without Django
+outside of transactions, elsewhere                  its row is inserted at once
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db import connections, transaction
+
+from oncekeeper.databases import DatabaseOutbox, insert_rows, running_task
+from oncekeeper.django.database import DjangoDatabase
+from oncekeeper.django.isolation import is_real, is_testing
+from oncekeeper.errors import InvalidTask
+
+if TYPE_CHECKING:
+    from oncekeeper.app import App
+    from oncekeeper.client import Client
+
+T = TypeVar("T")
+
+_HERE = object()
+_THREAD_S_MAX = 10.0  # how long an event loop waits until Django's thread is free
+
+
+class DjangoOutbox(DatabaseOutbox):
+    takes_submits = True
+
+    def __init__(self, app: App, aliases: Sequence[str]) -> None:
+        self.databases = {alias: DjangoDatabase(alias) for alias in aliases}
+        self._client: Callable[[], Client] = lambda: app.client
+        super().__init__(app.name, list(self.databases.values()), app.handlers)
+
+    def transaction_here(self, submit_now: bool) -> object | None:
+        if self._open_transaction() is not None:
+            return None if submit_now and (running_task() or not is_testing()) else _HERE
+        return _HERE if self.databases and running_task() is None else None
+
+    def _open_transaction(self) -> Any:
+        """Returns the connection whose transaction decides about a submit; None if there is none."""
+        found = {each.alias: each for each in connections.all(initialized_only=True) if _has_begun(each)}
+        return next((found[alias] for alias in (*self.databases, *found) if alias in found), None)
+
+    def put(self, transaction: Any, rows: Sequence[Mapping[str, Any]]) -> None:
+        if transaction is _HERE:
+            _in_djangos_thread(partial(self._put_here, rows))
+        elif (alias := getattr(transaction, "alias", None)) not in self.databases:
+            names = ", ".join(f'connections["{each}"]' for each in self.databases) or "none"
+            rule = f'must be the connection of a database in ONCEKEEPER["DATABASES"] ({names})'
+            raise InvalidTask("transaction", rule)
+        elif not transaction.in_atomic_block and transaction.get_autocommit():
+            rule = "has not begun, so the task would exist in any case: use `with transaction.atomic():`"
+            raise InvalidTask("transaction", rule)
+        else:
+            self._insert(alias, rows)
+
+    def _put_here(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        if (connection := self._open_transaction()) is None:
+            self._put_now(rows)
+        elif connection.alias in self.databases:
+            self._insert(connection.alias, rows)
+        else:
+            if not self.databases:
+                self._client()  # raises NoCluster now, while the transaction can still be rolled back
+            connection.on_commit(partial(self._put_now, rows))
+
+    def _put_now(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        if self.databases:
+            self._insert(next(iter(self.databases)), rows)
+        else:
+            self.store(self._client(), rows)
+
+    def _insert(self, alias: str, rows: Sequence[Mapping[str, Any]]) -> None:
+        database = self.databases[alias]
+        with (
+            transaction.atomic(database.connection.alias, savepoint=False) if len(rows) > 1 else nullcontext()
+        ):
+            insert_rows(database.execute, rows)
+
+    async def call_async(self, submit: Callable[[], T]) -> T:
+        found: T = await sync_to_async(submit)()
+        return found
+
+    def create(self) -> None:
+        _in_djangos_thread(lambda: [each.database.prepare() for each in self._in_reach()])
+
+    def move(self, client: Client) -> int:
+        return _in_djangos_thread(lambda: sum(each.move(client) for each in self._in_reach()))
+
+    def _in_reach(self) -> list[Any]:
+        """Returns the tables, without those that the running test may not use."""
+        pairs = zip(self._tables, self.databases, strict=True)
+        return [table for table, alias in pairs if not is_testing() or is_for_this_test(alias)]
+
+
+def is_for_this_test(alias: str) -> bool:
+    connection = connections[alias]
+    # A TestCase replaces the methods of the connections that it does not name in ``databases``.
+    return not is_real(connection) and not hasattr(connection.cursor, "wrapped")
+
+
+def _has_begun(connection: Any) -> bool:
+    """Whether the application has begun a transaction. That of a TestCase does not count."""
+    if connection.in_atomic_block:
+        blocks = connection.atomic_blocks
+        return not blocks or not getattr(blocks[-1], "_from_testcase", False)
+    return connection.connection is not None and not connection.autocommit
+
+
+def _in_djangos_thread(work: Callable[[], T]) -> T:
+    """Calls ``work``. Django refuses to use a database on an event loop. There the work goes to the thread that
+    ``sync_to_async`` uses, which also has the open transaction, if there is one. The loop waits meanwhile."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return work()
+    started: list[bool] = []
+
+    def unless_given_up() -> Any:
+        started.append(True)
+        return work() if started[0] else None
+
+    async def wait() -> T:
+        done: asyncio.Future[T] = asyncio.ensure_future(sync_to_async(unless_given_up)())
+        await asyncio.wait([done], timeout=_THREAD_S_MAX)
+        started.append(False)
+        if not started[0]:  # that thread may be waiting for our loop
+            raise InvalidTask(
+                "submit", "blocks the event loop, and Django's thread is busy: await submit_async"
+            )
+        return await done
+
+    helper = ThreadPoolExecutor(1)
+    loop = asyncio.new_event_loop()
+    try:
+        return helper.submit(copy_context().run, loop.run_until_complete, wait()).result()
+    finally:
+        helper.shutdown()
+        loop.close()

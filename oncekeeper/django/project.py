@@ -1,0 +1,46 @@
+"""The App of the Django project."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from oncekeeper.app import App
+from oncekeeper.django.conf import WrongSetting, read_settings
+from oncekeeper.django.connections import look_after_connections
+from oncekeeper.django.outbox import DjangoOutbox
+from oncekeeper.errors import InvalidHandler
+from oncekeeper.handlers import Handler
+
+DEFAULTS = {"ttr": "none", "retries": 0}
+
+
+class ProjectApp(App):
+    def __init__(self) -> None:
+        self.settings = given = read_settings()
+        defaults: Any = {**DEFAULTS, **given.task_defaults}
+        try:
+            include = ("oncekeeper.django.start", *given.include)
+            super().__init__(given.name, include=include, threads=given.threads, **defaults)
+        except (InvalidHandler, TypeError) as error:
+            raise WrongSetting(f"ONCEKEEPER: {error}") from None
+        self.outbox = DjangoOutbox(self, given.databases)
+        look_after_connections(self)
+
+    def default_name(self, function: Callable[..., Any], short: str) -> str:
+        """Includes the module, because two applications of a project may each have a task ``notify``."""
+        return f"{function.__module__}.{short}"
+
+    def _make(self, name: str, function: Callable[..., Any], options: Mapping[str, Any]) -> Handler:
+        if (
+            options.get("kind") == "pulled"
+        ):  # such a task needs a limit, or a dead program would keep it for ever
+            options = {**options, "ttr": options.get("ttr") or self.settings.task_defaults.get("ttr", 30)}
+        if (options.get("kind") == "cpu" or options.get("isolate")) and options.get("concurrency") is None:
+            # THREADS does not count processes, of which a large machine has one for each core.
+            options = {**options, "concurrency": self.settings.threads}
+        return super()._make(name, function, options)
+
+
+app = ProjectApp()
+task = app.task

@@ -1,0 +1,98 @@
+"""Django's system checks, for set-ups in which tasks would fail or wait."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from typing import Any
+
+from django.apps import apps
+from django.core import checks
+from django.db import connections, router
+
+from oncekeeper.declarations.includes import import_included
+from oncekeeper.django.conf import ProjectSettings, pool_size, read_settings, vendor_of
+from oncekeeper.django.isolation import is_testing
+from oncekeeper.errors import ApplicationError
+
+NODES = 3  # as `cluster up` starts them
+BESIDE_THREADS = 4
+"""The other connections of a node: two processes read the outbox, and each has one thread for its async tasks."""
+
+
+def check_set_up(**_: Any) -> list[Any]:
+    try:
+        app = import_module("oncekeeper.django.project").app
+    except ApplicationError as error:
+        return [checks.Error(str(error), id="oncekeeper.E001")]
+    found = list(_of_databases(app.settings))
+    try:
+        import_included(app.include)
+        app.verify()
+    except ApplicationError as error:
+        found.append(checks.Error(str(error), id="oncekeeper.E002"))
+    return found
+
+
+def _of_databases(given: ProjectSettings) -> Iterator[Any]:
+    models = list(apps.get_app_config("oncekeeper").get_models())
+    if not given.databases:
+        yield checks.Warning(
+            f"Tasks have no outbox: it needs PostgreSQL or SQLite, and the database is {vendor_of('default')}, or "
+            'ONCEKEEPER["DATABASES"] is empty. A submit in a transaction is stored after the commit, and is lost '
+            "if the process dies in between.",
+            hint="Give each process that submits the variables of `oncekeeper cluster env --role submit`.",
+            id="oncekeeper.W001",
+        )
+    for alias in given.databases:
+        if not all(router.allow_migrate_model(alias, model) for model in models):
+            yield checks.Error(
+                f"A router keeps `migrate` from making Oncekeeper's tables in the database {alias!r}.",
+                hint='Let allow_migrate return True for the label "oncekeeper", or change ONCEKEEPER["DATABASES"].',
+                id="oncekeeper.E003",
+            )
+        if not connections.settings[alias]["AUTOCOMMIT"]:
+            yield checks.Error(
+                f"The database {alias!r} has AUTOCOMMIT = False, so nodes cannot delete rows of its outbox.",
+                hint='Turn it on, or leave the database out of ONCEKEEPER["DATABASES"].',
+                id="oncekeeper.E004",
+            )
+        connection = connections[alias]
+        if connection.vendor == "sqlite" and connection.is_in_memory_db() and not is_testing():
+            yield checks.Warning(
+                f"The database {alias!r} is in memory, so no node can read its outbox.",
+                hint="Use a file, except in tests.",
+                id="oncekeeper.W002",
+            )
+    for alias in connections:
+        if (size := pool_size(alias)) is not None and size <= given.threads:
+            yield checks.Warning(
+                f"The pool of the database {alias!r} has {size} connections, for {given.threads} threads and the "
+                "outbox. A task that waits too long for a connection fails.",
+                hint='Raise the pool\'s max_size, or lower ONCEKEEPER["THREADS"].',
+                id="oncekeeper.W003",
+            )
+
+
+def check_connections(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
+    """Asks the database, so only `migrate` and `check --database` run it."""
+    return list(_of_connections(databases or ()))
+
+
+def _of_connections(databases: Sequence[str]) -> Iterator[Any]:
+    try:
+        needed = NODES * (read_settings().threads + BESIDE_THREADS)
+    except ApplicationError:
+        return  # check_set_up reports it
+    for alias in databases:
+        if connections[alias].vendor == "postgresql":
+            with connections[alias].cursor() as cursor:
+                cursor.execute("SHOW max_connections")
+                allowed = int(cursor.fetchone()[0])
+            if needed > allowed / 2:
+                yield checks.Warning(
+                    f"{NODES} nodes may open {needed} of the {allowed} connections that the database {alias!r} "
+                    "allows. A burst of tasks could lock the web site out.",
+                    hint='Lower ONCEKEEPER["THREADS"], raise max_connections, or use PgBouncer.',
+                    id="oncekeeper.W004",
+                )

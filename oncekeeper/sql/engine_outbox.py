@@ -1,0 +1,229 @@
+"""The outbox (oncekeeper/sql/outbox.py) of an application that names its database by an engine of SQLAlchemy."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import sqlalchemy as sa
+from sqlalchemy import event, orm
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from oncekeeper.errors import InvalidTask
+from oncekeeper.sql.database import Execute
+from oncekeeper.sql.engines import (
+    check_dialect,
+    commits_at_once,
+    create_table,
+    executor,
+    inner,
+    is_autocommit,
+    opened,
+    place_of,
+)
+from oncekeeper.sql.outbox import LOOK_S, DatabaseOutbox
+from oncekeeper.sql.outbox_table import TABLE, insert_rows
+from oncekeeper.submits.owned import Submit
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from oncekeeper.client import Client
+    from oncekeeper.handlers import Handler
+
+WHICH = {
+    # No two servers start in the same microsecond, and every user may ask this.
+    "postgresql": "SELECT CAST(pg_postmaster_start_time() AS text), CAST(current_database() AS text)",
+    "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
+}
+"""For each dialect, a query whose answer identifies the database."""
+
+_log = logging.getLogger("oncekeeper.outbox")
+
+
+class EngineOutbox(DatabaseOutbox):
+    """``database``: an engine of SQLAlchemy, or a URL. Only the nodes use it: ``submit_in`` uses the caller's own
+    transaction. It is also its own UserDatabase."""
+
+    def __init__(
+        self, app: str, database: sa.Engine | AsyncEngine | str, handlers: Mapping[str, Handler] | None = None
+    ) -> None:
+        engine = inner(opened(database))
+        check_dialect(engine, "submit_in")
+        # Our transactions need their own isolation level. With AUTOCOMMIT a row would be lost if the task cannot be
+        # stored.
+        is_postgres = engine.dialect.name == "postgresql"
+        self._level = "READ COMMITTED" if is_postgres else "SERIALIZABLE"
+        self._engine: sa.Engine = engine.execution_options(isolation_level=self._level)
+        self._place = place_of(engine.url)  # now, because a relative path says nothing after a chdir
+        self._also_ours: set[str] = set()  # other addresses that lead to the same database
+        columns: list[sa.Column[Any]] = [
+            sa.Column("number", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
+            sa.Column("app", sa.String(200), nullable=False),
+            sa.Column("handler", sa.String(200), nullable=False),
+            sa.Column("queue", sa.String(200), nullable=False),
+            sa.Column("task_key", sa.Text, nullable=False),
+            sa.Column("body", sa.Text, nullable=False),
+            sa.Column("ttr_ms", sa.BigInteger, nullable=False),
+            sa.Column("due_ms", sa.BigInteger, nullable=False),
+            sa.Column("then", sa.String(20), nullable=False),
+            sa.Column("traceparent", sa.String(100), nullable=False),
+            # Why the cluster did not take the task. Such rows stay until a person deletes them.
+            sa.Column("refused", sa.Text),
+        ]
+        self.table = sa.Table(TABLE, sa.MetaData(), *columns)
+        # A schema_translate_map of the application is for its own tables. SQLAlchemy has no public way to say so.
+        self.table._use_schema_map = False
+        self._row = type("OutboxRow", (), {})
+        orm.registry().map_imperatively(self._row, self.table)
+        # Only now is it known which connection a Session uses.
+        event.listen(self._row, "before_insert", lambda mapper, connection, row: self._check(connection))
+        self.dialect = engine.dialect.name
+        self.file = None if is_postgres else self._place
+        super().__init__(app, [self], {} if handlers is None else handlers)
+
+    # --- submitting -------------------------------------------------------------------------------------------
+
+    def put(self, transaction: Any, rows: Sequence[Mapping[str, Any]]) -> None:
+        if isinstance(transaction, sa.Connection):
+            self._check(transaction)
+            insert_rows(executor(transaction), rows)
+        elif callable(getattr(transaction, "get_bind", None)):  # Session, AsyncSession, scoped_session
+            for values in rows:
+                row = self._row()
+                for name, value in values.items():
+                    setattr(row, name, value)
+                transaction.add(row)
+        elif callable(getattr(transaction, "run_sync", None)):
+            raise InvalidTask(
+                "transaction",
+                "is an AsyncConnection: await connection.run_sync(lambda each: task.submit_in(each, …))",
+            )
+        elif inspect.iscoroutinefunction(getattr(transaction, "commit", None)):
+            raise InvalidTask(
+                "transaction", "belongs to an asynchronous driver: use an AsyncSession of SQLAlchemy instead"
+            )
+        elif callable(getattr(transaction, "cursor", None)):
+            for values in rows:
+                _put_by_cursor(transaction, values)
+        else:
+            raise InvalidTask(
+                "transaction",
+                "must be a Session or Connection of SQLAlchemy, Django's connection, or one of a database driver, "
+                f"not {type(transaction).__name__}",
+            )
+
+    def put_owned(
+        self, client: Callable[[], Client], connection: sa.Connection, submits: list[Submit]
+    ) -> list[Submit]:
+        """Inserts what a handler has submitted, in the handler's transaction, and returns what was inserted. Does
+        nothing if the outbox is in another database."""
+        engine = connection.engine
+        if engine.pool is not self._engine.pool and (self._place or "") != place_of(engine.url):
+            return []
+        submitted, rows = self.rows_of_owned(client(), submits)
+        insert_rows(executor(connection), rows)
+        return submitted
+
+    def _check(self, connection: sa.Connection) -> None:
+        """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads."""
+        if is_autocommit(connection) or commits_at_once(connection.connection.driver_connection):
+            raise _no_transaction("it is in AUTOCOMMIT mode")
+        there, ours = place_of(connection.engine.url), self._place
+        if there and ours and there != ours and there not in self._also_ours:
+            if not self._is_ours(connection):
+                raise InvalidTask(
+                    "transaction",
+                    f"leads to the database {there}, but the nodes look into {ours}, as App(..., outbox=...) says. "
+                    "If both are the same, let this program connect to both, or write the same address. "
+                    "A Session with binds also needs an engine for all other tables: Session(engine, binds=...)",
+                )
+            self._also_ours.add(there)
+
+    def _is_ours(self, connection: sa.Connection) -> bool:
+        """Whether the connection leads to the outbox's database. One database can have many addresses, for example
+        PgBouncer's."""
+        if connection.dialect.name != self._engine.dialect.name:
+            return False
+        which = WHICH[connection.dialect.name]
+        apart = self._apart()
+        try:
+            # Ask the outbox's database first: if that fails, the caller's transaction is untouched.
+            with apart.connect() as other:
+                ours = other.exec_driver_sql(which).one()
+            return bool(connection.exec_driver_sql(which).one() == ours)
+        except (SQLAlchemyError, OSError) as error:
+            _log.warning("the database of App(..., outbox=...) cannot be asked which it is: %s", error)
+            return False
+        finally:
+            apart.dispose()
+
+    def _apart(self) -> sa.Engine:
+        """Returns an engine for the same database that shares no connection with the application's. Connections of
+        an async driver belong to the event loop that has opened them."""
+        engine = sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
+        return engine.execution_options(isolation_level=self._level)
+
+    def serve(self, client: Client) -> None:
+        if self._engine.dialect.is_async:
+            self._engine = self._apart()
+            asyncio.run(greenlet_spawn(self._serve, client, lambda: await_only(asyncio.sleep(LOOK_S))))
+        else:
+            super().serve(client)
+
+    # --- UserDatabase -----------------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        with self._engine.connect() as connection:
+            create_table(connection, self.table)
+
+    @contextmanager
+    def transaction(self, writes: bool = True) -> Iterator[Execute]:
+        with self._engine.begin() if writes else self._engine.connect() as connection:
+            yield executor(connection)
+
+    def read(
+        self, statement: str, parameters: Mapping[str, Any], is_apart: bool = False
+    ) -> Sequence[Sequence[Any]]:
+        def apart() -> Sequence[Sequence[Any]]:
+            engine = self._apart()
+            try:
+                return rows_of(engine)
+            finally:
+                engine.dispose()
+
+        def rows_of(engine: sa.Engine) -> Sequence[Sequence[Any]]:
+            with engine.connect() as connection:
+                return executor(connection)(statement, parameters)
+
+        if self._engine.dialect.is_async:
+            with ThreadPoolExecutor(1) as thread:  # the calling thread may have an event loop already
+                return thread.submit(lambda: asyncio.run(greenlet_spawn(apart))).result()
+        return apart() if is_apart else rows_of(self._engine)
+
+
+def _put_by_cursor(connection: Any, values: Mapping[str, Any]) -> None:
+    """``connection``: of Django, or of a driver that follows PEP 249."""
+    kind = type(connection).__module__.partition(".")[0]
+    vendor = getattr(connection, "vendor", "")  # Django's
+    if vendor and not connection.in_atomic_block:
+        raise _no_transaction("use `with transaction.atomic():`")
+    if not vendor and commits_at_once(connection):
+        raise _no_transaction("its autocommit is on, so it needs a BEGIN")
+    mark = "?" if kind == "sqlite3" else "%s"
+    names, marks = ", ".join(f'"{name}"' for name in values), ", ".join([mark] * len(values))
+    cursor = connection.cursor()
+    try:
+        cursor.execute(f"INSERT INTO {TABLE} ({names}) VALUES ({marks})", tuple(values.values()))
+    finally:
+        cursor.close()
+
+
+def _no_transaction(why: str) -> InvalidTask:
+    return InvalidTask("transaction", f"has not begun, so the task would exist in any case: {why}")

@@ -1,0 +1,159 @@
+"""The statements on the outbox's table in one database. oncekeeper/sql/outbox.py says what it is for."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from oncekeeper.host.systems import try_lock, unlock
+from oncekeeper.sql.database import Execute, UserDatabase
+from oncekeeper.sql.outbox_look import LOOKED_AT, OutboxRows, first_line
+from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, GROUP, StoredRow, store_rows
+
+if TYPE_CHECKING:
+    from oncekeeper.client import Client
+    from oncekeeper.handlers import Handler
+
+TABLE = "oncekeeper_outbox"
+ROWS = 2_000  # moved in one transaction
+BODIES_BYTES = 8 << 20  # the most in one transaction, not counting its last row
+SILENT_S = 120.0
+"""PostgreSQL ends the transaction of a worker that is suspended for so long. Otherwise that transaction would keep
+its rows locked against the other workers, and hold up VACUUM in the whole database. A worker that only waits for
+the task log gives up earlier."""
+OLD_SIZE_REFUSAL = " bytes, the most is 262144: pass a reference instead"
+"""Workers of release 0.1.0 refuse large rows with these words, also during an upgrade. This release moves such rows
+anyway."""
+
+
+def _names(columns: Sequence[str]) -> str:
+    return ", ".join(f'"{name}"' for name in columns)
+
+
+def _insert(columns: Sequence[str]) -> str:
+    return f"INSERT INTO {TABLE} ({_names(columns)}) VALUES ({', '.join(f':{name}' for name in columns)})"
+
+
+_ALL = _names(StoredRow._fields)
+_WANTED = "app IN (:plain, :dependent, :group) AND (refused IS NULL OR refused LIKE :old)"
+_TAKE = f"""
+    DELETE FROM {TABLE} WHERE number IN (
+      SELECT number FROM (
+        SELECT number, sum(size) OVER (ORDER BY number) - size AS before FROM (
+          SELECT number, octet_length(body) AS size FROM {TABLE} WHERE {_WANTED}
+          ORDER BY number LIMIT {ROWS} FOR UPDATE SKIP LOCKED) AS free) AS summed
+      WHERE before < {BODIES_BYTES})
+    RETURNING {_ALL}"""
+_EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND task_key = ANY(:keys)"
+_PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
+_DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
+_OLDEST = f"SELECT number, app, handler, task_key, refused FROM {TABLE} ORDER BY number LIMIT {LOOKED_AT}"
+_ALIKE = f"SELECT body, refused FROM {TABLE} WHERE task_key = :key AND queue = :queue AND handler = :handler"
+
+_log = logging.getLogger("oncekeeper.outbox")
+
+
+def insert_rows(execute: Execute, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Inserts the rows of new tasks into the outbox's table."""
+    if rows:
+        execute(_insert(COLUMNS), *rows)
+
+
+class OutboxTable:
+    def __init__(self, app: str, database: UserDatabase, handlers: Mapping[str, Handler]) -> None:
+        self.database = database
+        self.trouble = ""
+        """The error that keeps rows from being moved."""
+        self.again_s = 0.0
+        """After an error: when to try again, by the monotonic clock."""
+        self._app = app
+        self._handlers = handlers
+        names = {"plain": app, "dependent": app + DEPENDENT, "group": app + GROUP}
+        self._wanted = names | {"old": f"%{OLD_SIZE_REFUSAL}%"}
+
+    def move(self, client: Client) -> int:
+        if self.database.dialect == "sqlite":
+            return self._move_without_lock(client)
+        with self.database.transaction() as execute:
+            execute(f"SET LOCAL idle_in_transaction_session_timeout = {SILENT_S * 1000:.0f}")
+            rows = [StoredRow(*row) for row in execute(_TAKE, self._wanted)]
+            if rows:
+                # Another node may be moving an earlier row with one of these keys. That row decides the task's
+                # options, so store it first, too.
+                bounds = {"last": max(row.number for row in rows), "keys": [row.task_key for row in rows]}
+                earlier = [StoredRow(*row) for row in execute(_EARLIER, self._wanted | bounds)]
+                _keep(execute, rows, store_rows(client, (*earlier, *rows), self._handlers))
+        return len(rows)
+
+    def _move_without_lock(self, client: Client) -> int:
+        """Moves rows without holding SQLite's only write lock while the tasks are stored, because the application
+        needs that lock."""
+        with _alone(self.database.file) as is_alone:
+            if not is_alone:
+                return 0
+            with self.database.transaction(writes=False) as execute:
+                rows = self._first_rows(execute)
+            if not rows:
+                return 0
+            refused = store_rows(client, rows, self._handlers)
+            with self.database.transaction() as execute:
+                # SQLite uses a number again when its row is gone. So the number alone could be that of a new row.
+                execute(_DROP, *({"number": row.number, "task_key": row.task_key} for row in rows))
+                _keep(execute, rows, refused)
+        return len(rows)
+
+    def _first_rows(self, execute: Execute) -> list[StoredRow]:
+        """Reads a few rows at a time, because each may be large."""
+        rows: list[StoredRow] = []
+        size = 0
+        while page := execute(_PAGE, {**self._wanted, "first": rows[-1].number + 1 if rows else -(2**63)}):
+            for each in page:
+                rows.append(row := StoredRow(*each))
+                size += len(row.body)
+                if size >= BODIES_BYTES or len(rows) == ROWS:
+                    return rows
+        return rows
+
+    def look(self) -> Iterator[OutboxRows]:
+        alike: dict[tuple[str, bool], list[tuple[int, str, str, str]]] = {}
+        for number, app, handler, key, refused in self.database.read(_OLDEST, {}):
+            app = app.removesuffix(DEPENDENT).removesuffix(GROUP)
+            alike.setdefault((app, refused is not None), []).append((number, handler, key, refused))
+        for (app, is_refused), some in alike.items():
+            (number, handler, key, refused), is_ours = some[0], app == self._app
+            if is_ours or not is_refused:  # another application's cluster reports its own refused rows
+                why = first_line(f"{handler}: {refused}") if is_refused else ""
+                yield OutboxRows(app, len(some), f"{number} {zlib.crc32(key.encode())}", is_ours, why)
+
+    def refusals(self, handler: str, queue: str, key: str, body: str) -> list[str]:
+        """Returns why the cluster has refused each row of this task; "" for a row that waits."""
+        rows = self.database.read(_ALIKE, {"key": key, "queue": queue, "handler": handler}, is_apart=True)
+        reasons = [refused or "" for text, refused in rows if body in text]
+        return ["" if OLD_SIZE_REFUSAL in each else each for each in reasons]
+
+
+def _keep(execute: Execute, rows: Sequence[StoredRow], refused: Mapping[int, str]) -> None:
+    for row in rows:
+        if (reason := refused.get(row.number)) is not None:
+            _log.error("the outbox keeps a task of %s that cannot be submitted: %s", row.handler, reason)
+            execute(_insert(StoredRow._fields), row._replace(refused=reason)._asdict())
+
+
+@contextmanager
+def _alone(path: str | None) -> Iterator[bool]:
+    """Yields False if another process is moving rows of this SQLite file. Both would store the same tasks."""
+    if path is None:
+        yield True
+        return
+    with open(f"{path}-outbox", "a") as file:
+        if not try_lock(file.fileno()):
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            # Closing the file is not enough: a process that a handler has forked meanwhile has it open, too.
+            unlock(file.fileno())
