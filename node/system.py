@@ -162,6 +162,7 @@ def pool_settings(config: NodeConfig, umask: int = -1) -> PoolSettings:
         memory_bytes_max=config.memory_bytes_max,
         worker_start_ms_max=config.worker_start_ms_max,
         program=config.worker,
+        node=config.node_id,
     )
 
 

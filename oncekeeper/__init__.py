@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from oncekeeper import checks
     from oncekeeper.app import App, Task
     from oncekeeper.client import Client
-    from oncekeeper.context import CurrentTask, current_task
+    from oncekeeper.context import CurrentTask, CurrentWorker, current_task, current_worker
     from oncekeeper.endpoint import Endpoint, EndpointError
     from oncekeeper.errors import (
         AlreadyExecuted,
@@ -60,6 +60,7 @@ __all__ = [
     "ClusterUnreachable",
     "CommitUnknown",
     "CurrentTask",
+    "CurrentWorker",
     "Endpoint",
     "EndpointError",
     "ForeignError",
@@ -95,6 +96,7 @@ __all__ = [
     "UnknownTask",
     "checks",
     "current_task",
+    "current_worker",
     "every",
     "java_error",
     "load_app",

@@ -20,7 +20,7 @@ from oncekeeper.client import Client, Stored
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include
-from oncekeeper.declarations.limits import QueueLimit, queue_limit, threads_of
+from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
     ApplicationError,
@@ -392,12 +392,14 @@ class App:
         outbox: Engine | AsyncEngine | str | None = None,
         submit_now: bool = False,
         threads: int | Callable[[], int | None] | None = None,
+        processes: int | None = None,
         **defaults: Unpack[Defaults],
     ) -> None:
         """``outbox``: the database in whose transactions ``submit_in`` submits tasks, as an engine or URL.
         ``submit_now``: whether all handlers submit their tasks at once, instead of when they have returned.
         ``threads``: how many tasks a node runs on threads at once, at most, in all its worker processes together.
         It may be a function, which each worker calls after ``worker_start``. None: only ``io_threads`` limits them.
+        ``processes``: how many tasks with ``isolate`` a node runs at once, in place of its ``isolated_workers``.
         """
         try:
             check_options(name, "default", 0, None)
@@ -406,6 +408,7 @@ class App:
         try:
             self.include = check_include(include)
             self.threads = threads if callable(threads) else threads_of(threads) or None
+            self.processes = None if processes is None else whole("processes", processes, 1, PROCESSES_MAX)
         except ValueError as error:
             raise InvalidHandler(f"App {name}: {error}") from None
         if unknown := sorted(defaults.keys() - Defaults.__optional_keys__):

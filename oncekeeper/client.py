@@ -14,7 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
 from urllib.parse import urlencode
 
 import msgspec
@@ -23,7 +23,7 @@ from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
 from oncekeeper.connection.queries import TaskQueries
 from oncekeeper.context import running_task
-from oncekeeper.dedup.ids import NO_IDS, Ids, keyed_id
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     ClusterUnreachable,
@@ -32,6 +32,7 @@ from oncekeeper.errors import (
     NoCluster,
     SubmitFailed,
     UnknownSubmit,
+    UnknownTask,
 )
 from oncekeeper.handle import Handle, Handles, program
 from oncekeeper.host import fork_safety
@@ -41,6 +42,7 @@ from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
     KeyedLog,
     NarrowLog,
+    ResultLog,
     TaskLog,
     TooLarge,
     UnknownAppend,
@@ -66,6 +68,7 @@ from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
+from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut
@@ -74,6 +77,7 @@ from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
+    from datetime import datetime
 
     from oncekeeper.connection.api_client import ApiClient
 
@@ -84,6 +88,7 @@ CONNECT_TIMEOUT_S = 1.0
 # Short, because a submit waits for it. A suspended node accepts connections but never answers; the client then uses
 # random ids instead.
 IDS_TIMEOUT_S = 1.0
+_IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
 _QUEUES_S = 60.0  # the handlers' queues are asked for again after so long, because applications change
 
 _encode = msgspec.json.Encoder().encode
@@ -257,6 +262,39 @@ class Client(TaskQueries, OwnedWrites):
             submit_now=chosen.submit_now,
             priority=chosen.priority,
         )
+
+    def has_key(self, key: str, *, queue: str = "default", since: datetime | None = None) -> bool:
+        """Returns whether a task with this idempotency key was submitted to the queue. It may have ended.
+
+        ``since``: the caller cares only about submits after this time. If that is less than an hour ago, a client
+        that can look up keys in the log needs no node. Otherwise it asks one, which knows keys for 35 days; on
+        Kafka only from the task's start on. Raises SubmitFailed or ClusterUnreachable.
+        """
+        task_id = keyed_id(queue, key)
+        if self.has_marks:  # the same logs can look up keys
+            try:
+                if self.with_log(lambda log: log.find(task_id)):
+                    return True
+            except LogUnusable as error:
+                raise SubmitFailed(f"the log cannot be read: {error}") from error
+            if since is not None and self.wall_ms() - since.timestamp() * 1000 < _IN_LOG_MS:
+                return False
+            return (
+                "waiting"
+                not in self.request("POST", "/v1/tasks/states", json={"ids": [id_text(task_id)]})["states"]
+            )
+        try:
+            self.task(task_id)
+        except UnknownTask:
+            return False
+        return True
+
+    def has_returned(self, task_id: TaskId | str) -> bool:
+        """Returns whether the log has stored what the handler of this task submitted. A person may have ruled that
+        the task was executed, and then its handler may or may not have got that far. Always False on Kafka, and for
+        a client that has only addresses."""
+        marks = ids_of([mark_of(self.handle(task_id).task_id, "").id])
+        return self.has_marks and bool(self.with_log(lambda log: cast(ResultLog, log).kept_results(marks)))
 
     def queue_of(self, handler: str) -> str:
         """Returns the queue that the application declares for a handler.

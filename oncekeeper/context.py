@@ -199,6 +199,27 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
             host.steward.progress(self, TaskProgress(done, total, cut(str(note), PROGRESS_CHARS_MAX)))
 
 
+class CurrentWorker(msgspec.Struct, frozen=True):
+    """The worker process in which the application runs."""
+
+    node: str
+    """The name of its node, such as "n1"."""
+    kind: str
+    """For which handlers it is: "io", "cpu" or "isolated"."""
+    is_first: bool = False
+    """Whether it is the first of the node's I/O workers, or has taken its place. Let it do what a node must do
+    once."""
+
+
+workers: list[CurrentWorker] = []
+"""Has one item in a worker process."""
+
+
+def current_worker() -> CurrentWorker | None:
+    """Returns the worker process that calls it, also while the application is imported. None in other programs."""
+    return workers[0] if workers else None
+
+
 _current: ContextVar[CurrentTask | None] = ContextVar("oncekeeper_current_task", default=None)
 starter: ContextVar[CurrentTask | None] = ContextVar("oncekeeper_starter", default=None)
 """In a thread that a handler has started: the task of that handler (oncekeeper/submits/inherited.py)."""

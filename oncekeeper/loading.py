@@ -8,14 +8,17 @@ import sys
 
 from oncekeeper.app import App
 from oncekeeper.declarations.includes import import_included
-from oncekeeper.errors import ApplicationError
+from oncekeeper.errors import ApplicationError, OncekeeperError
+
+_CELERY_ADAPTER = "oncekeeper.celery.application"
+"""It is loaded by name, like the plugins of logs, because it builds on the library, and needs Celery."""
 
 
 def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
     """Imports, verifies and returns the application that ``target`` names, such as "package.module:name".
 
-    ``app_dir`` is put at the front of ``sys.path``. Raises ApplicationError with the reason if there is no usable
-    application.
+    It may be a Celery application. ``app_dir`` is put at the front of ``sys.path``. Raises ApplicationError with
+    the reason if there is no usable application.
     """
     module_name, _, attribute = target.partition(":")
     if not module_name or not attribute:
@@ -37,6 +40,9 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
     found: object = module
     for name in attribute.split("."):
         found = getattr(found, name, None)
+    celery = sys.modules.get("celery")
+    if celery is not None and isinstance(found, celery.Celery):
+        found = _of_celery(found, target)
     if not isinstance(found, App):
         apps = [name for name, value in vars(module).items() if isinstance(value, App)]
         hint = f"; it has {', '.join(apps)}" if apps else ""
@@ -54,3 +60,15 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
     except ApplicationError as error:
         raise ApplicationError(f"app={target!r}: {error}") from None
     return found
+
+
+def _of_celery(celery: object, target: str) -> App:
+    try:
+        app: App = importlib.import_module(_CELERY_ADAPTER).app_of(celery)
+    except OncekeeperError as error:
+        raise ApplicationError(f"app={target!r}: {error}") from None
+    except (Exception, SystemExit) as error:
+        raise ApplicationError(
+            f"app={target!r}: importing its tasks failed: {type(error).__name__}: {error}"
+        ) from error
+    return app

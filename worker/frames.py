@@ -7,10 +7,13 @@ what it reads, and kills a worker that breaks the format.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
 from oncekeeper.context import TaskProgress
+from oncekeeper.declarations.limits import PROCESSES_MAX
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import Count, HandlerInfo, Report, Work
 from oncekeeper.worker.room import ROOM_MIN
@@ -37,6 +40,8 @@ class Spec(msgspec.Struct, frozen=True):
     room: int = ROOM_MIN  # how many synchronous tasks an I/O process runs at once, at least
     has_outbox: bool = True  # whether it moves rows of the application's outbox, if it is an I/O process
     has_cpu_workers: bool = True  # otherwise CPU handlers run on threads
+    node: str = ""  # the node's name
+    is_first: bool = False  # one I/O process of each node has this
     journal: str = ""
     fd: int = -1  # the worker's end of the socket pair
 
@@ -72,6 +77,9 @@ class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     handlers: tuple[HandlerInfo, ...]
     error: str = ""  # why the application cannot be loaded; then the worker exits
     threads: Count = 0  # how many tasks the node may run on threads, in all its workers; 0: any number
+    processes: Annotated[int, Meta(ge=0, le=PROCESSES_MAX)] = (
+        0  # for isolated handlers; 0: as the node is set
+    )
 
 
 class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):

@@ -28,7 +28,7 @@ import msgspec
 from oncekeeper import foreign
 from oncekeeper.app import App
 from oncekeeper.client import Client
-from oncekeeper.context import CurrentTask, TaskProgress
+from oncekeeper.context import CurrentTask, CurrentWorker, TaskProgress, workers
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.declarations.includes import import_trace
 from oncekeeper.declarations.limits import threads_of
@@ -295,6 +295,7 @@ def main(text: str) -> None:
     journal = WorkerJournal(spec.journal)
     die_before_the_node()
     errors = redirect_output()
+    workers.append(CurrentWorker(spec.node, spec.kind, spec.is_first))
     inherited.pass_on()  # before the import, because the application may keep a reference to a pool's method
     try:
         with logging_to_node(errors) as when_loaded:
@@ -320,7 +321,7 @@ def main(text: str) -> None:
     gc.collect()
     gc.freeze()
     infos = tuple(calls.info for calls in handlers.values())
-    sock.sendall(encode(WorkerHello(os.getpid(), infos, threads=threads)))
+    sock.sendall(encode(WorkerHello(os.getpid(), infos, threads=threads, processes=app.processes or 0)))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()

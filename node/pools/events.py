@@ -33,6 +33,7 @@ class PoolSettings(msgspec.Struct, frozen=True):
     journal_bytes: int = 4 * 1024 * 1024
     umask: int = -1  # of the processes; -1: the node's own
     program: str = ""  # runs in place of the worker in Python; relative to the application's folder
+    node: str = ""  # the node's name, which workers tell the application
 
     def __post_init__(self) -> None:
         for name, low, high in (

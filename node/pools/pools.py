@@ -103,6 +103,7 @@ class WorkerPools:
             memory_bytes_max=settings.memory_bytes_max,
             umask=settings.umask,
             program=settings.program,
+            node=settings.node,
         )
         self._supervisor = WorkerSupervisor(
             spec, settings, work_dir, incarnation, self._take_hello, self._take_reports, self._take_dead, on_event
@@ -424,6 +425,12 @@ class WorkerPools:
 
     # --- what workers report -----------------------------------------------------------------------------------
 
+    def _isolated_room(self) -> int:
+        """Returns how many isolated tasks may be claimed. Long tasks leave a tenth of that to short ones
+        (node/coordinator/lanes.py), but they may use all of ``App(processes=...)``."""
+        processes = self._supervisor.processes
+        return processes + max(1, processes // 9) if processes else self._settings.isolated_workers
+
     def _take_hello(self, handlers: dict[str, HandlerInfo], is_changed: bool) -> None:
         # The handlers of the first process stay valid until the application is changed on purpose. A later process
         # may have loaded newer files.
@@ -432,6 +439,8 @@ class WorkerPools:
         if is_changed:
             self.return_waiting(CHANGED)
             self._on_event(HandlersChanged())
+        if self._supervisor.processes or is_changed:
+            self._on_event(RoomChanged(self._isolated_room(), ISOLATED))
         self._is_limited |= any(slot.threads for slot in self._supervisor.all)
         if self._is_limited and (room := self._room("io")):
             self._on_event(RoomChanged(room))

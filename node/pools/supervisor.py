@@ -9,6 +9,7 @@ not keep the machine busy.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import shutil
@@ -48,6 +49,8 @@ SMALL_JOURNAL_BYTES = 512 * 1024
 IDLE_S = 30.0  # how often to end a worker that was started on demand and has nothing to do
 WARM = {ISOLATED: 1, COMPUTING: 1, APART: 0}  # how many of those stay
 
+_log = logging.getLogger("oncekeeper.node")
+
 
 @define(eq=False, slots=False)
 class WorkerSupervisor:
@@ -66,6 +69,7 @@ class WorkerSupervisor:
 
     slots: dict[str, list[Slot]] = field(init=False)
     restarts = 0
+    processes = 0  # App(processes=...); 0: isolated_workers counts
     doubts: KeptDoubts = field(factory=KeptDoubts, init=False)
     _is_started = False
     _stopping = False
@@ -74,6 +78,8 @@ class WorkerSupervisor:
     """The names of the handlers that the first process with the present code has reported."""
     _changing: tuple[Slot, Spec, asyncio.Future[None]] | None = field(default=None, init=False)
     """The first process with changed code, before it has said hello."""
+    _first: Slot | None = field(default=None, init=False)
+    """The slot whose process does what the application wants once in each node (``CurrentWorker.is_first``)."""
     _shrinking: asyncio.TimerHandle | None = field(default=None, init=False)
     _lease_ns = 0
 
@@ -312,9 +318,14 @@ class WorkerSupervisor:
             lambda status: self._take_end(slot, process, status),
         )
         kind = slot.kind if slot.is_single else "io"
+        first = self._first
+        has_first = first is not None and first.process is not None and not (first.retiring or first.is_spare)
+        if slot.kind == "io" and (changed is not None or not has_first):
+            self._first = slot
         spec = msgspec.structs.replace(
             changed or self._spec,
             kind=kind,
+            is_first=self._first is slot,
             journal=str(slot.journal.path),
             room=slot.room_min,
             has_cpu_workers=self._settings.cpu_workers > 0,
@@ -347,6 +358,8 @@ class WorkerSupervisor:
             self._end_former(slot)
             if not done.done():  # the node may have given up waiting
                 done.set_result(None)
+        if is_changed or not self._handlers:
+            self._allow_isolated(hello.processes)
         self._handlers = self._handlers or names
         if slot.kind == COMPUTING and (lacks := self._handlers - names):
             # Its tasks would become dead letters. The I/O processes can run them.
@@ -373,6 +386,24 @@ class WorkerSupervisor:
         if not self._hello.done():
             self._hello.set_result(None)
             self._hello_came = True
+
+    def _allow_isolated(self, processes: int) -> None:
+        """Follows ``App(processes=...)``, and adds slots for it."""
+        slots = self.slots[ISOLATED]
+        if (had := len(slots)) < processes:
+            try:
+                for index in range(had, processes):
+                    slots.append(
+                        Slot(ISOLATED, self._journal(f"{ISOLATED}{index}.journal", SMALL_JOURNAL_BYTES))
+                    )
+                self._name_journals()  # before they get work
+            except OSError as error:
+                del slots[had:]
+                _log.warning(
+                    "only %d of processes=%d can run: no room for work journals: %s", had, processes, error
+                )
+        self.processes = min(processes, len(slots))
+        self._on_demand[ISOLATED] = self.processes or self._settings.isolated_workers
 
     def _take_end(self, slot: Slot, process: WorkerProcess, status: int) -> None:
         slot.process = None

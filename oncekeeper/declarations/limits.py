@@ -11,6 +11,7 @@ from oncekeeper.message.times import duration_ms
 
 COUNT_MAX = 1_000_000_000
 WINDOW_MS_MAX = 31 * 86_400_000
+PROCESSES_MAX = 512
 WEIGHT_MAX = 1_000
 _RATE = re.compile(r"([0-9]{1,10})\s*(?:/|per )\s*([0-9.]*)\s*([A-Za-z]+)")
 RATE_RULE = "must be a number of starts per time, such as 10/m, 100/s or 5/30s"

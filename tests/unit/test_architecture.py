@@ -3,11 +3,13 @@
 import ast
 from collections import Counter
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from tests.support.imports import LINES, PURE, old_names, sources, unit_of, violations
+from tests.support.surface import MODULES
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -128,3 +130,27 @@ def test_what_is_allowed_is_no_violation(tmp_path):
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_text(text + "\n")
     assert violations(tmp_path) == []
+
+
+@pytest.mark.parametrize("adapter", ["celery"])
+def test_an_adapter_imports_only_public_names(adapter: str):
+    private = []
+    for path in (ROOT / "oncekeeper" / adapter).rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+            if isinstance(node, ast.Import):
+                imported = [(each.name, "") for each in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                imported = [
+                    ("oncekeeper.?" if node.level else node.module or "", each.name) for each in node.names
+                ]
+            else:
+                continue
+            for module, name in imported:
+                if module.partition(".")[0] != "oncekeeper" or f"{module}.".startswith(
+                    f"oncekeeper.{adapter}."
+                ):
+                    continue
+                public = module in MODULES and ["", *(MODULES[module] or import_module(module).__all__)]
+                if name not in (public or ()):
+                    private.append(f"{path.relative_to(ROOT)}: {module} {name}")
+    assert private == []

@@ -1,0 +1,19 @@
+"""Runs the tasks of a Celery application on Oncekeeper's nodes. Only the broker and the worker are replaced.
+
+    in every program     channel.py stores each message as a task (message.py, bindings.py, names.py, clients.py),
+                         and control.py answers remote control
+    in a node's workers  application.py declares a handler for each Celery task; worker.py sends a worker's signals
+    for each task        runner.py calls Celery's tracer; sends.py, chords.py, interrupter.py and doubt.py help it
+    after a task         endings.py tells the result backend of ends that no worker has seen
+
+Importing this package teaches kombu the scheme ``oncekeeper://``. Programs need not do that: kombu has no entry
+points for transports, but it loads those of serializers when it is imported, and pyproject.toml names this package
+there. So this file must import nothing else of Oncekeeper or Celery.
+"""
+
+from kombu.transport import TRANSPORT_ALIASES
+
+TRANSPORT_ALIASES.setdefault("oncekeeper", "oncekeeper.celery.transport:CeleryTransport")
+
+NO_SERIALIZER = (None, None, "application/x-oncekeeper")
+"""What the entry point gives to kombu: no encoder, and no decoder."""

@@ -1,0 +1,72 @@
+"""Makes the Oncekeeper application that runs the tasks of a Celery application."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import Celery
+from celery.utils.time import rate
+
+from oncekeeper import App, ApplicationError
+from oncekeeper.celery import clients, endings
+from oncekeeper.celery.doubt import on_doubt_of
+from oncekeeper.celery.message import CeleryCall, ttr_of
+from oncekeeper.celery.names import APP, fit
+from oncekeeper.celery.runner import TaskRunner
+from oncekeeper.celery.worker import CeleryWorker
+
+
+def app_of(celery: Celery) -> App:
+    """Imports the tasks as Celery's worker does, and declares a handler for each. Raises ApplicationError."""
+    celery.set_current()
+    celery.set_default()
+    celery.loader.init_worker()
+    celery.finalize()
+    url = celery.conf.broker_write_url
+    if not isinstance(url, str) or not url.startswith(clients.SCHEME):
+        raise ApplicationError(
+            f"broker_url must begin with {clients.SCHEME}, or no task would reach the nodes"
+        )
+    worker = CeleryWorker(celery)
+    app = (
+        App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
+    )
+    clients.served[url] = app
+    runners = dict(_declare(app, worker, task) for task in celery.tasks.values())
+    endings.declare(app, worker, runners)
+
+    @app.worker_start
+    def start() -> None:
+        worker.start()
+        for runner in runners.values():
+            runner.prepare()
+
+    app.worker_stop(worker.stop)
+    return app
+
+
+def _declare(app: App, worker: CeleryWorker, task: Any) -> tuple[str, TaskRunner]:
+    runner, conf = TaskRunner(app, worker, task), worker.app.conf
+
+    def handler(args: Any = (), kwargs: Any = None, id: str = "", celery: Any = None) -> Any:
+        return runner.run(CeleryCall(args, kwargs or {}, id, celery or {}))
+
+    queue = getattr(task, "queue", None) or conf.task_default_queue
+    declared = app.task(
+        name=fit(task.name),
+        queue=fit(getattr(queue, "name", queue)),
+        kind="io" if worker.has_threads else None,
+        isolate=not worker.has_threads,
+        ttr=ttr_of(task.time_limit) or "none",
+        retries=0,
+        on_doubt=on_doubt_of(runner),
+        rate=None if conf.worker_disable_rate_limits else _rate_of(task.rate_limit),
+    )(handler)
+    return declared.name, runner
+
+
+def _rate_of(limit: str | float | None) -> str | None:
+    if not (per_second := rate(limit)):
+        return None
+    starts, _, unit = str(limit).partition("/")
+    return f"{starts}/{unit or 's'}" if starts.isdigit() else f"1/{max(1, round(1000 / per_second))}ms"

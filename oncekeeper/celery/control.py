@@ -1,0 +1,91 @@
+"""Answers Celery's remote control in the program that asks, in place of the workers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+from oncekeeper import Client, ClusterUnreachable, Refused, UnknownTask
+from oncekeeper.celery import revokes
+from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.names import APP, OWN_QUEUE
+
+_ANY_NODE = "oncekeeper"
+
+
+def hostname_of(node: str) -> str:
+    return f"celery@{node}"
+
+
+def answer(client: Client, request: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Carries out the request, and returns a reply for each node. Raises NotSupported."""
+    command, arguments = request["method"], request["arguments"]
+    replies: dict[str, Any]
+    if command == "revoke":
+        ids = revokes.revoke(
+            client, arguments["task_id"], arguments.get("terminate"), arguments.get("signal")
+        )
+        return [{hostname_of(_ANY_NODE): {"ok": f"tasks {', '.join(ids)} flagged as revoked"}}]
+    if command == "ping":
+        replies = {node: {"ok": "pong"} for node in _nodes(client)}
+    elif command == "active":
+        replies = _active(client, bool(arguments.get("safe")))
+    else:
+        raise NotSupported(
+            f"the remote control command {command!r}",
+            "it has revoke, ping and active; for all else use the command `oncekeeper` or its console",
+        )
+    named = {hostname_of(node): reply for node, reply in replies.items()}
+    return [{name: reply} for name, reply in named.items() if name in (request["destination"] or named)]
+
+
+def _nodes(client: Client) -> list[str]:
+    """Returns the nodes that answer."""
+    try:
+        try:
+            return [row["node"] for row in client.request("GET", "/v1/nodes")["nodes"] if row["up"]]
+        except Refused as error:
+            if error.status != 403:
+                raise
+        # A submitter's token may not list the nodes, but health checks of web servers need an answer.
+        return [_ANY_NODE] if client.request("GET", "/v1/health")["ok"] else []
+    except ClusterUnreachable:
+        return []
+
+
+def _active(client: Client, is_safe: bool) -> dict[str, list[dict[str, Any]]]:
+    found: dict[str, list[dict[str, Any]]] = {node: [] for node in _nodes(client)}
+    # As in Celery, a node that does not answer is missing from the replies.
+    with suppress(ClusterUnreachable):
+        for row in client.tasks("running") if found else ():
+            with suppress(UnknownTask):
+                task = client.handle(row["id"]).info()
+                is_celerys = (task.handler or "").startswith(f"{APP}.") and task.queue != OWN_QUEUE
+                if not is_celerys or task.state != "running" or task.node not in found:
+                    continue
+                body = task.arguments or {}
+                rest = body.get("celery", {})
+                headers = rest.get("headers", {})
+                name = headers.get("task") or str(task.handler).removeprefix(f"{APP}.")
+                priority = rest.get("properties", {}).get("priority")
+                found[task.node].append(
+                    {
+                        "id": body.get("id") or task.id,
+                        "name": headers.get("shadow") or name,
+                        "type": name,
+                        "args": headers.get("argsrepr") if is_safe else body.get("args", []),
+                        "kwargs": headers.get("kwargsrepr") if is_safe else body.get("kwargs", {}),
+                        "hostname": hostname_of(task.node),
+                        "time_start": _seconds(row.get("started")),
+                        "acknowledged": True,
+                        "delivery_info": {**rest.get("delivery", {}), "priority": priority},
+                        "worker_pid": None,
+                    }
+                )
+    return found
+
+
+def _seconds(time: str | None) -> float | None:
+    return datetime.fromisoformat(time).timestamp() if time else None

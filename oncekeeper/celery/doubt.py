@@ -1,0 +1,72 @@
+"""Decides what happens with a Celery task whose worker died: the option ``on_doubt`` of ``@app.task``.
+
+Celery keeps options that it does not know as attributes of the task. So the option needs no import, and does no
+harm on Celery's own worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from oncekeeper import CheckStrategy, CurrentTask, Found
+from oncekeeper.celery.message import CeleryCall
+from oncekeeper.celery.runner import TaskRunner
+
+_WITHOUT_EFFECT = frozenset(
+    f"celery.{name}" for name in ("accumulate", "backend_cleanup", "chain", "chord", "chord_unlock", "group")
+)
+"""Celery's own tasks that may run twice."""
+
+
+def on_doubt_of(runner: TaskRunner) -> Any:
+    """Returns the handler's ``on_doubt``. Oncekeeper refuses what is no policy."""
+    task = runner.task
+    given = inspect.getattr_static(task, "on_doubt", None)
+    given = given.__func__ if isinstance(given, staticmethod) else given
+    if given is None:
+        may_repeat = (
+            task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _WITHOUT_EFFECT
+        )
+        return "rerun" if may_repeat else "hold"
+    if given == "skip":
+        return CeleryCheck(runner, lambda *_: True)
+    if isinstance(given, CheckStrategy):
+        runner.recording = given.recording
+        return CeleryCheck(
+            runner, lambda running, args, kwargs: given.took_effect(running, _by_name(task, args, kwargs))
+        )
+    if callable(given):
+        return CeleryCheck(runner, lambda _, args, kwargs: given(*args, **kwargs))
+    return given
+
+
+class CeleryCheck:
+    """Asks the user's check. If the task took effect, stores its result, and goes on with its canvas."""
+
+    def __init__(self, runner: TaskRunner, ask: Callable[[CurrentTask, Any, Any], Any]) -> None:
+        self._runner = runner
+        self._ask = ask
+
+    def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
+        return nullcontext()  # the runner records only the task's code, and not the result backend's writes
+
+    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Any:
+        given = CeleryCall(**{name: value for name, value in arguments.items() if value is not None})
+        request = self._runner.request(given, task.id_text)
+        answer = self._ask(task, request.args, request.kwargs)
+        if inspect.iscoroutine(answer):
+            answer = asyncio.run(answer)
+        if answer is not True and not isinstance(answer, Found):
+            return answer
+        self._runner.finish(given, task.id_text, answer.result if isinstance(answer, Found) else None)
+        return True
+
+
+def _by_name(task: Any, args: Any, kwargs: Any) -> Mapping[str, Any]:
+    bound = inspect.signature(getattr(task, "_orig_run", task.run)).bind(*args, **kwargs)
+    bound.apply_defaults()
+    return bound.arguments

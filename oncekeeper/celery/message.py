@@ -1,0 +1,173 @@
+"""Turns a Celery message into the arguments of a task, and back.
+
+    {"args": [2, 3], "kwargs": {}, "id": "5f0c…", "celery": {"headers": …, "properties": …, "canvas": …}}
+
+``id`` is Celery's task id. People can read and search ``args`` and ``kwargs``. If the message is not plain JSON,
+they are only Celery's texts for logs, and ``celery.body`` has the message as it was sent. Only a worker decodes
+that.
+
+A person or a schedule may submit ``args`` and ``kwargs`` alone.
+"""
+
+from __future__ import annotations
+
+import base64
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import msgspec
+from kombu import Message
+from kombu.exceptions import EncodeError
+from kombu.utils import json
+
+from oncekeeper import Client, Handle
+from oncekeeper.celery.names import fit, handler_of
+
+JSON = "application/json"
+BYTES_MAX = 16 << 20
+SPARE_S = 5
+"""A task that has not ended so long after its hard time limit is killed with its process."""
+TTR_S_MAX = 7 * 86_400
+STEP = timedelta(days=30)
+"""The longest delay of one task. A later ETA takes several, because a revoke is remembered for only 35 days."""
+
+_EMPTY_HEADERS = dict.fromkeys(
+    ("shadow", "eta", "expires", "group", "group_index", "parent_id", "ignore_result", "stamped_headers")
+)
+_EMPTY_CANVAS = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
+_encode = msgspec.json.Encoder().encode
+_decode_parts = msgspec.json.Decoder(tuple[list[Any], dict[str, Any], dict[str, Any]]).decode
+
+
+class CeleryCall(msgspec.Struct):
+    """What a handler gets."""
+
+    args: Any = ()
+    kwargs: Any = {}
+    id: str = ""
+    celery: dict[str, Any] = {}
+
+    @property
+    def since(self) -> datetime | None:
+        """From when on somebody may have known the task's id, and revoked it."""
+        return datetime.fromtimestamp(self.celery["since"], UTC) if "since" in self.celery else None
+
+
+class ReadyMessage(msgspec.Struct, frozen=True):
+    """A message for one queue, ready to be stored."""
+
+    handler: str
+    body: bytes
+    queue: str
+    key: str
+    due: datetime | None = None
+    ttr: float | None = None
+    priority: int | None = None
+
+    def to(
+        self, client: Client, *, now: bool = False, key: str = "", after: Handle[Any] | None = None
+    ) -> Handle[Any]:
+        return client.submit(
+            self.handler,
+            self.body,
+            queue=self.queue,
+            key=key or self.key,
+            delay=None if self.due is None else min(max(self.due - datetime.now(UTC), timedelta()), STEP),
+            ttr=self.ttr,
+            priority=self.priority,
+            after=after,
+            if_fails=None if after is None else "run",
+            submit_now=now,
+        )
+
+
+def submit_of(
+    message: Message, queue: str, since: datetime | None = None, is_lowest_first: bool = False
+) -> ReadyMessage:
+    """Raises EncodeError if the message is too large. ``is_lowest_first``: 0 is the highest priority."""
+    headers, properties = dict(message.headers), dict(message.properties)
+    name, task_id, tag = headers["task"], str(headers.pop("id")), properties.pop("delivery_tag")
+    rest = {
+        "headers": {
+            key: each for key, each in headers.items() if each is not None or key not in _EMPTY_HEADERS
+        },
+        "properties": properties,
+        "delivery": message.delivery_info,
+        "since": int(time.time() if since is None else since.timestamp()),
+    }
+    if (parts := _plain_parts(message)) is not None:
+        args, kwargs, canvas = parts
+        rest["canvas"] = {key: each for key, each in canvas.items() if each is not None}
+    else:
+        args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
+        raw = message.body.encode(message.content_encoding) if isinstance(message.body, str) else message.body
+        rest["body"] = [message.content_type, message.content_encoding, base64.b64encode(raw).decode()]
+    body = _encode({"args": args, "kwargs": kwargs, "id": task_id, "celery": msgspec.Raw(json.dumps(rest))})
+    if len(body) > BYTES_MAX:
+        raise EncodeError(
+            f"{name}: the message has {len(body)} bytes, the most is {BYTES_MAX}: "
+            "store the data, and pass a reference"
+        )
+    return ReadyMessage(
+        handler_of(name),
+        body,
+        fit(queue),
+        # The id alone is no key, because retries and replacements use it again, and programs may do so.
+        f"{task_id[:100]}/{tag}",
+        _time_of(headers.get("eta")),
+        ttr_of((headers.get("timelimit") or [None])[0]),
+        _priority_of(properties.get("priority"), is_lowest_first),
+    )
+
+
+def message_of(
+    name: str, arguments: CeleryCall, accept: set[str] | None, redelivered: bool = False
+) -> Message:
+    """Returns the message as Celery's worker would get it. Its ``payload`` decodes only what ``accept`` allows."""
+    rest = dict(arguments.celery)
+    canvas = _EMPTY_CANVAS | rest.pop("canvas", {})
+    if (sent := rest.pop("body", None)) is not None:
+        content_type, encoding, body = sent[0], sent[1], base64.b64decode(sent[2])
+    else:
+        content_type, encoding, body = JSON, "utf-8", _encode((arguments.args, arguments.kwargs, canvas))
+    rest = json.loads(_encode(rest))  # kombu's types, such as times in headers
+    return Message(
+        body,
+        content_type=content_type,
+        content_encoding=encoding,
+        headers=_EMPTY_HEADERS | rest.get("headers", {}) | {"task": name, "id": arguments.id},
+        properties=rest.get("properties"),
+        delivery_info={"redelivered": redelivered, **rest.get("delivery", {})},
+        accept=accept,
+    )
+
+
+def ttr_of(time_limit: float | None) -> float | None:
+    return time_limit + SPARE_S if time_limit and time_limit + SPARE_S <= TTR_S_MAX else None
+
+
+def _plain_parts(message: Message) -> tuple[list[Any], dict[str, Any], Mapping[str, Any]] | None:
+    if message.content_type != JSON or message.headers.get("compression"):
+        return None
+    try:
+        return _decode_parts(message.body)
+    except (msgspec.MsgspecError, RecursionError):  # Python also writes NaN, and halves of surrogate pairs
+        return None
+
+
+def _time_of(eta: str | None) -> datetime | None:
+    if not eta:
+        return None
+    at = datetime.fromisoformat(eta)
+    if at.tzinfo is None:
+        from celery import current_app
+
+        at = at.replace(tzinfo=current_app.timezone)
+    return at
+
+
+def _priority_of(priority: int | None, is_lowest_first: bool) -> int | None:
+    """Each of Celery's steps counts as ten of ours, which is 100 seconds of waiting."""
+    return max(-100, min(100, int(priority) * (-10 if is_lowest_first else 10))) if priority else None

@@ -1,0 +1,281 @@
+"""Runs the messages of one Celery task through Celery's own ``Request`` and tracer.
+
+The tracer calls the task's code, its hooks and signals, the result backend, and what follows in a canvas. It calls
+the code through ``_call``, which knows when the code has ended, and can stand in for it.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property, partial, wraps
+from typing import Any
+
+import msgspec
+from celery import signals, states
+from celery.app import trace
+from celery.app.task import Context
+from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.utils.imports import symbol_by_name
+from celery.utils.saferepr import saferepr
+from celery.worker.request import Request
+from celery.worker.state import task_ready
+from kombu.exceptions import KombuError
+
+from oncekeeper import (
+    AlreadyExecuted,
+    App,
+    CurrentTask,
+    InDoubt,
+    Refused,
+    TimeIsUp,
+    current_task,
+)
+from oncekeeper.celery import chords, revokes
+from oncekeeper.celery.interrupter import Interrupted, Watched
+from oncekeeper.celery.message import STEP, CeleryCall, message_of, submit_of
+from oncekeeper.celery.sends import Sends, sends_here
+from oncekeeper.celery.worker import CeleryWorker
+
+Recording = Callable[[CurrentTask], AbstractContextManager[object]]
+
+
+@dataclass
+class _Attempt:
+    request: Request
+    sends: Sends
+    stand_in: Callable[[], Any] | None = None
+    """Returns the result in place of the task's code, which has taken effect before."""
+
+
+_attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
+
+
+class TaskRunner:
+    def __init__(self, app: App, worker: CeleryWorker, task: Any) -> None:
+        self.task = task
+        self.recording: Recording = lambda _: nullcontext()
+        self._app = app
+        self._worker = worker
+
+    # --- what handlers call -----------------------------------------------------------------------------------
+
+    def run(self, arguments: CeleryCall) -> object:
+        """Runs the task. Returns what people see as its result, or raises the task's own error."""
+        running = current_task()
+        if running.after.ids and not running.after.failed and arguments.celery:
+            return "not run: it was sent for the failure of a task that was executed after all"
+        with self._sending(arguments, running.id_text, running.attempt > 1) as sends:
+            try:
+                request = self.request(arguments, running.id_text, sends.is_repeated)
+            except Exception as error:  # for example, accept_content does not allow the message
+                mark_failed(self._worker, self.task.name, arguments, running.id_text, error)
+                raise
+            if self._is_revoked(request, revokes.REVOKE, arguments.since):
+                request._announce_revoked("revoked", False, None, False)
+                return "not run: it was revoked"
+            if request.revoked():
+                return "not run: it has expired"
+            if (
+                request.eta
+                and (request.eta - datetime.now(UTC)).total_seconds() > 0
+                and self._is_step(arguments)
+            ):
+                self._send_again(request, sends)
+                return f"not run yet: it is due at {request.eta}"
+            signals.task_received.send(sender=self._worker, request=request)
+            return self._trace(_Attempt(request, sends))
+
+    def finish(self, arguments: CeleryCall, task_id: str, result: object = None) -> None:
+        """Does what follows the code of a task that has taken effect, and whose worker died."""
+        with self._sending(arguments, task_id, True) as sends:
+            request = self.request(arguments, task_id)
+            if self._is_revoked(request, revokes.TERMINATE, arguments.since):
+                request._announce_revoked("terminated", True, None, False)
+                return
+            if not request.ignore_result and self._worker.has_results:
+                stored = self.task.backend.get_task_meta(request.id)
+                result = stored["result"] if stored["status"] == states.SUCCESS else result
+            self._trace(_Attempt(request, sends, lambda: result))
+
+    def cancel(self, arguments: CeleryCall, task_id: str) -> None:
+        with self._sending(arguments, task_id, True):
+            self.request(arguments, task_id)._announce_revoked("cancelled", False, None, False)
+
+    # --- around the tracer ------------------------------------------------------------------------------------
+
+    def _sending(
+        self, arguments: CeleryCall, task_id: str, is_repeated: bool
+    ) -> AbstractContextManager[Sends]:
+        return sending(self._app, self.task.backend, arguments, task_id, is_repeated)
+
+    def request(self, arguments: CeleryCall, task_id: str, is_redelivered: bool = False) -> Request:
+        arguments = msgspec.structs.replace(arguments, id=arguments.id or task_id)
+        message = message_of(self.task.name, arguments, self._worker.accept, is_redelivered)
+        return self._request_class(
+            message, app=self._worker.app, hostname=self._worker.hostname, task=self.task
+        )
+
+    @cached_property
+    def _request_class(self) -> Any:
+        return symbol_by_name(self.task.Request)
+
+    def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
+        return revokes.exists(self._app.client, kind, request.id, since)
+
+    def _is_step(self, arguments: CeleryCall) -> bool:
+        """Whether the task's delay was cut, and has not been shortened by a person."""
+        due_ms, since = current_task().due_ms, arguments.since
+        return since is not None and due_ms / 1000 >= (since + STEP).timestamp() - 1
+
+    def _send_again(self, request: Request, sends: Sends) -> None:
+        message = request.message
+        message.properties["delivery_tag"] = os.urandom(8).hex()
+        message.headers.pop("compression", None)  # kombu has decompressed the body
+        with sends.holding():
+            sends.add(self._app.client, submit_of(message, current_task().queue))
+
+    def _trace(self, attempt: _Attempt) -> object:
+        request = attempt.request
+        args, kwargs, canvas = request.message.payload
+        fields = {**request.request_dict, "is_eager": False, **(canvas or {})}
+        _attempt.set(attempt)
+        request.on_accepted(os.getpid(), time.monotonic())
+        try:
+            result, ending, runtime, text = self._tracer(request.id, args, kwargs, fields)
+        except Interrupted as stopped:
+            task_ready(request)
+            return self._stopped(request, stopped)
+        except Exception as error:
+            # The task's code may have taken effect, so this is no failure of the task.
+            task_ready(request)
+            raise InDoubt(f"Celery could not record the task's end: {error!r}") from error
+        request.on_success((ending is not None, text if ending is None else result, runtime))
+        if ending is None:
+            is_plain = result is None or type(result) in (bool, int)
+            return None if request.ignore_result else result if is_plain else text
+        if ending.state == states.REJECTED and ending.retval.requeue:
+            if self.task.acks_late:  # otherwise Celery has acknowledged the message, and drops it
+                request.message.delivery_info["redelivered"] = True
+                self._send_again(request, attempt.sends)
+                return "rejected, and sent again"
+        elif ending.state in (states.RETRY, states.IGNORED):
+            return f"{ending.state.lower()}: {saferepr(ending.retval)}"
+        raise ending.retval
+
+    def _stopped(self, request: Request, stopped: Interrupted) -> object:
+        (reason,) = stopped.args
+        if isinstance(reason, Terminated):
+            if not request._already_revoked:
+                request._announce_revoked("terminated", True, reason.args[0], False)
+            return "terminated while it ran"
+        if isinstance(reason, TimeLimitExceeded):
+            request.on_timeout(False, reason.args[0])
+            raise reason.with_traceback(stopped.__traceback__) from None
+        raise reason
+
+    def prepare(self) -> None:
+        """Builds the tracer. Call it before any task runs: Celery takes the function to call from the task, and for
+        that moment it is ours."""
+        task, has_custom = self.task, trace.task_has_custom
+        code = task if has_custom(task, "__call__") else task.run
+        for name in ("retry", "replace"):
+            setattr(task, name, _held(getattr(task, name)))
+        with ExitStack() as undo:
+            if "run" in vars(task):
+                undo.callback(setattr, task, "run", task.run)
+            else:
+                undo.callback(delattr, task, "run")
+            undo.callback(setattr, trace, "task_has_custom", has_custom)
+            task.run = wraps(task.run)(partial(self._call, code))
+            trace.task_has_custom = lambda each, name: name != "__call__" and has_custom(each, name)
+            app = self._worker.app
+            self._tracer = trace.build_tracer(task.name, task, app.loader, self._worker.hostname, app=app)
+
+    # --- inside of the tracer ---------------------------------------------------------------------------------
+
+    def _call(self, code: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        attempt = _attempt.get()
+        request, running = attempt.request, current_task()
+        hard_s, soft_s = request.time_limits
+        watched = Watched(
+            soft_s or self.task.soft_time_limit,
+            hard_s or self.task.time_limit,
+            partial(self._is_revoked, request, since=datetime.now(UTC)),
+            partial(self._kill, request, running.id_text),
+        )
+        # The only effect of chord_unlock is the callback that it sends.
+        attempt.sends.holds = self.task.name == "celery.chord_unlock"
+        try:
+            if attempt.stand_in is not None:
+                return attempt.stand_in()
+            with self.recording(running), self._worker.interrupter.watching(watched):
+                return code(*args, **kwargs)
+        except AlreadyExecuted:  # checks.sql has found the effect of an earlier attempt
+            return None
+        except InDoubt as error:
+            raise Interrupted(error) from None
+        except TimeIsUp as error:  # on a thread, or from `oncekeeper task cancel --running`
+            if watched.terminated_at is not None:
+                raise Interrupted(Terminated(None)) from error
+            raise
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise WorkerLostError(f"the task raised {error!r}") from error
+        finally:
+            attempt.sends.holds = True
+
+    def _kill(self, request: Request, task_id: str) -> None:
+        if not request._already_revoked:
+            request._announce_revoked("terminated", True, None, False)
+        with suppress(Refused):  # it has ended meanwhile
+            self._app.handle(task_id).cancel(running=True)
+
+
+@contextmanager
+def sending(
+    app: App, backend: Any, arguments: CeleryCall, task_id: str, is_repeated: bool
+) -> Iterator[Sends]:
+    """The context in which Celery's code runs for a task. Its end stores what was held back."""
+    chords.guard(backend)
+    with Sends(app.client, task_id, arguments.since, is_repeated) as sends:
+        try:
+            yield sends
+        except InDoubt:
+            raise
+        except Exception:
+            sends.store_after_failure()
+            raise
+        sends.store()
+
+
+def mark_failed(
+    worker: CeleryWorker, name: str, arguments: CeleryCall, task_id: str, error: Exception
+) -> None:
+    """Tells the result backend and the canvas of a failure outside of the tracer."""
+    message = message_of(name, arguments, worker.accept)
+    canvas = {}
+    with suppress(KombuError):  # the message cannot be decoded, or must not be
+        canvas = message.payload[2]
+    fields = {
+        **message.headers,
+        **canvas,
+        "id": arguments.id or task_id,
+        "delivery_info": message.delivery_info,
+    }
+    stores = worker.has_results and not fields["ignore_result"]
+    worker.app.backend.mark_as_failure(fields["id"], error, request=Context(fields), store_result=stores)
+
+
+def _held(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def holding(*args: Any, **kwargs: Any) -> Any:
+        sends = sends_here()
+        with nullcontext() if sends is None else sends.holding():
+            return method(*args, **kwargs)
+
+    return holding

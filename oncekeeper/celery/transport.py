@@ -1,0 +1,49 @@
+"""kombu's transport for ``oncekeeper://``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import signals
+from celery.worker import WorkController
+from kombu.transport import base
+
+from oncekeeper import ClusterUnreachable, SubmitFailed, UnknownSubmit
+from oncekeeper.celery.channel import NO_WORKER, CeleryChannel
+from oncekeeper.celery.clients import SCHEME
+
+
+class CeleryTransport(base.Transport):
+    can_parse_url = True
+    driver_type = driver_name = "oncekeeper"
+    implements = base.Transport.implements.extend(exchange_type=frozenset({"direct", "topic"}))
+    # After these kombu repeats the publish as task_publish_retry_policy says, and then raises OperationalError.
+    connection_errors = recoverable_connection_errors = (ClusterUnreachable, SubmitFailed, UnknownSubmit)
+    channel_errors = recoverable_channel_errors = ()
+    consuming: CeleryChannel | None = None
+
+    def establish_connection(self) -> CeleryTransport:
+        return self
+
+    def close_connection(self, connection: CeleryTransport) -> None:
+        """There is no connection of its own."""
+
+    def create_channel(self, connection: CeleryTransport) -> CeleryChannel:
+        return CeleryChannel(self)
+
+    def close_channel(self, channel: CeleryChannel) -> None:
+        channel.close()
+
+    def drain_events(self, connection: CeleryTransport, **_: Any) -> None:
+        if self.consuming is None or not self.consuming.deliver_reply():
+            raise TimeoutError
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        return uri
+
+
+@signals.worker_init.connect
+def _refuse_worker(sender: object = None, **_: Any) -> None:
+    if isinstance(sender, WorkController) and str(sender.app.conf.broker_read_url).startswith(SCHEME):
+        # Celery would log any other exception, and go on.
+        raise SystemExit(f"`celery worker` cannot use the broker {SCHEME}. {NO_WORKER}")

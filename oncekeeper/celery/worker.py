@@ -1,0 +1,76 @@
+"""Prepares a node's worker process for Celery's tasks, and sends the signals of Celery's worker.
+
+Celery imports the application once, and forks. Here each process imports it, so each sends the signals that prepare
+a process. Only a node's I/O worker sends ``worker_ready`` and the signals of the shutdown.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Any
+
+from celery import Celery, signals
+from celery._state import _set_task_join_will_block
+from celery.app import trace
+from celery.backends.base import DisabledBackend
+from celery.concurrency import get_implementation
+from kombu.serialization import prepare_accept_content
+
+from oncekeeper import current_worker
+from oncekeeper.celery.control import hostname_of
+from oncekeeper.celery.interrupter import Interrupter
+
+
+class CeleryWorker:
+    """The sender of a worker's signals. It has the attributes that receivers commonly read."""
+
+    def __init__(self, app: Celery) -> None:
+        self.app = app
+        pool = app.conf.worker_pool
+        self.has_threads = "thread" in str(getattr(pool, "__module__", pool))
+        self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
+        self.concurrency: int | None = _number(app.conf.worker_concurrency)
+        self.controller = self.consumer = self
+        self.hostname = hostname_of("oncekeeper")
+        self.accept: set[str] | None = prepare_accept_content(app.conf.accept_content)
+        self.has_results = not isinstance(app.backend, DisabledBackend)
+        self.interrupter = Interrupter()
+        self._is_first = True
+
+    def start(self) -> None:
+        app, here = self.app, current_worker()
+        if here is not None:
+            self.hostname, self._is_first = hostname_of(here.node), here.is_first
+        trace.setup_worker_optimizations(app, self.hostname)
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
+        signals.worker_init.send(sender=self)
+        self._set_up_logging()
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        _set_task_join_will_block(True)
+        app.loader.init_worker_process()
+        signals.worker_process_init.send(sender=self.hostname)
+        self.interrupter.start()
+        if self._is_first:
+            signals.worker_ready.send(sender=self)
+
+    def stop(self) -> None:
+        if self._is_first:
+            signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        signals.worker_process_shutdown.send(sender=self.hostname, pid=os.getpid(), exitcode=0)
+        if self._is_first:
+            self.app.loader.shutdown_worker()
+            signals.worker_shutdown.send(sender=self)
+
+    def _set_up_logging(self) -> None:
+        """Records go to the node's log, unless a receiver of ``setup_logging`` sends them elsewhere."""
+        conf = self.app.conf
+        told = {"loglevel": logging.INFO, "logfile": None, "colorize": False, "sender": None}
+        if not signals.setup_logging.send(format=conf.worker_log_format, **told):
+            signals.after_setup_logger.send(logger=logging.getLogger(), format=conf.worker_log_format, **told)
+            logger = logging.getLogger("celery.task")
+            signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **told)
+
+
+def _number(given: Any) -> int | None:
+    return int(given) or None if str(given).isdigit() else None
