@@ -6,8 +6,8 @@ import json
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -15,17 +15,16 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import expect
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import lock_holder
 from tests.contract.test_console import ANSWERS, STATUS, TOKEN
+from tests.support.browser import GO, PATIENCE_MS, Browse, chromium, tool
 from tests.support.cli_server import Asked, FakeNode, serving
 from tests.support.cli_shop import command, oncekeeper
 
-ROOT = Path(__file__).parents[2]
-PATIENCE_MS = 60_000  # for a busy machine; nothing waits so long if all is well
 APP = """
 import os
 import signal
@@ -58,56 +57,13 @@ def thank(whom: str) -> None:
 WHOM = "<img src=x onerror=alert(1)>"  # must stay text
 APP_OF_SHOP: dict[str, Any] = {"GET /v1/handlers": (200, {"app": "shop", "handlers": []})}
 SCREENS = "tasks", "submit", "errors", "suspects", "queues", "later", "nodes", "activity", "people", ""
-GO = """(screen) => new Promise((done) => {
-  addEventListener('hashchange', () => requestAnimationFrame(() => requestAnimationFrame(done)), { once: true });
-  location.hash = `#/${screen}`;
-})"""
 SHOW = """(isShown) => {
   Object.defineProperty(document, 'hidden', { value: !isShown, configurable: true });
   document.dispatchEvent(new Event('visibilitychange'));
 }"""
-Browse = Callable[[list[str]], AbstractContextManager[Page]]
 LOOKS = (1600, "light"), (1600, "dark"), (360, "light")  # width and colours
 AXE = """async () => (await axe.run()).violations.flatMap((rule) => rule.nodes.map((node) =>
   `${rule.id}: ${node.failureSummary} ${node.html}`))"""
-
-
-def tool(name: str) -> str:
-    """Returns the path that this script of tools/ prints."""
-    found = subprocess.run([ROOT / "tools" / name], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
-    return found.stdout.strip()
-
-
-@contextmanager
-def chromium() -> Iterator[Browse]:
-    """Starts Chromium. Yields a function that opens a page in a new profile.
-
-    What this page or another tab writes to the browser's log, and each foreign request, is a complaint."""
-    with sync_playwright() as playwright:
-        started = playwright.chromium.launch(
-            executable_path=tool("get-chromium"), args=["--no-sandbox", "--disable-dev-shm-usage"]
-        )
-
-        @contextmanager
-        def browse(complaints: list[str]) -> Iterator[Page]:
-            context = started.new_context()
-            context.set_default_timeout(PATIENCE_MS)
-            context.on("console", lambda message: complaints.append(message.text))
-            context.on("weberror", lambda error: complaints.append(str(error.error)))
-            context.on(
-                "request",
-                lambda request: (
-                    None
-                    if request.url.startswith(("http://127.0.0.1:", "data:"))
-                    else complaints.append(request.url)
-                ),
-            )
-            yield context.new_page()
-            context.close()
-
-        yield browse
-        started.close()
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from oncekeeper.connection.discovery import find_cluster, role_token, tls_contex
 from oncekeeper.node.cluster.directory import create, open_cluster
 from oncekeeper.node.cluster.locks import is_held, lock_holder
 from oncekeeper.node.cluster.spawning import child_environment
-from tests.cluster.test_console_browser import PATIENCE_MS, chromium
+from tests.support.browser import PATIENCE_MS, chromium
 from tests.support.cli_shop import ask_nodes, command, oncekeeper, show_task, whole_answer, write_app
 from tests.support.postgres import running_postgres
 from tests.support.prometheus import asked_metrics
