@@ -2,7 +2,8 @@
 
 Two failures have one cause if the same kind of exception was raised at the same place of the application, with the
 same text. Numbers, ids, addresses, times, quoted text and the task's own arguments are left out of the text first:
-"no address for dora" becomes "no address for <customer>".
+"no address for dora" becomes "no address for <customer>". A quoted name that stands in the application's code
+stays, because it is the same for all tasks, and often the only useful word: "KeyError: 'email'".
 
 The worker that saw the exception names the cause, because only the worker has its frames.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from types import TracebackType
 from typing import Any
 
@@ -22,7 +23,7 @@ from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.text.cutting import cut
 
 VERSION = "v1"
-"""The prefix of each cause's id. Change it when you change the rules below, so that new failures get new ids."""
+"""The prefix of each cause's id. Change it if new rules below could give an old id to another cause."""
 FRAMES_MAX = 8
 CHAIN_MAX = 8
 TITLE_CHARS_MAX = 300
@@ -34,6 +35,8 @@ _LIBRARY = re.compile(
     rf"<frozen |{re.escape(sysconfig.get_path('stdlib'))}[/\\]|.*[/\\](site|dist)-packages[/\\]"
 )
 _OURS = re.compile(r"oncekeeper\.(?!examples\.|chaos\.)")
+_TYPES = ("NoneType", "bool", "bytes", "dict", "float", "int", "list", "set", "str", "tuple")
+_KEY = re.compile(r"[A-Za-z_][A-Za-z_-]{0,29}\d{0,2}")  # "email", "Content-Type", "line2"; hardly a secret
 
 _VARIABLE = re.compile(
     r"""
@@ -71,7 +74,7 @@ def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
     frames = _frames(error.__traceback__)
     # The handler's own frame counts only if the error was raised there. So handlers that fail in the same shared
     # function have the same cause.
-    title = masked(line, body)
+    title = masked(line, body, _names_in_code(error.__traceback__))
     return Cause(_digest(*_types(error), *(frames[1:] or frames), title), title, frames[-1] if frames else "")
 
 
@@ -81,17 +84,36 @@ def cause_of_text(line: str) -> Cause:
     return Cause(_digest(title), title)
 
 
-def masked(line: str, body: bytes = b"") -> str:
-    """Returns an error's text with words such as ``<n>`` in the place of all that differs from task to task."""
+def masked(line: str, body: bytes = b"", names: Container[str] = ()) -> str:
+    """Returns an error's text with words such as ``<n>`` in the place of all that differs from task to task.
+
+    ``names`` stay, although they are quoted."""
     for name, value in _arguments(body):
         if value in line:
             pattern = rf"(?<![\w<])([\"'`]?){re.escape(value)}\1(?!\w)"
             line = re.sub(pattern, f"<{name}>", line)
-    return _VARIABLE.sub(_word, line)[:TITLE_CHARS_MAX]
+
+    def word(found: re.Match[str]) -> str:
+        stays = found.lastgroup == "kept" or (found.lastgroup == "text" and found[0][1:-1] in names)
+        return found[0] if stays else f"<{found.lastgroup}>"
+
+    return _VARIABLE.sub(word, line)[:TITLE_CHARS_MAX]
 
 
-def _word(found: re.Match[str]) -> str:
-    return found[0] if found.lastgroup == "kept" else f"<{found.lastgroup}>"
+def _names_in_code(trace: TracebackType | None) -> set[str]:
+    """Returns the names of attributes and modules, and the literal keys, of the functions in a traceback.
+
+    Tuples of constants and longer texts are left out, because they may be data. The names of Python's own types are
+    added, for errors such as "'NoneType' object has no attribute 'email'"."""
+    names = set(_TYPES)
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        if not _OURS.match(str(trace.tb_frame.f_globals.get("__name__", ""))):
+            names.update(
+                code.co_names, (one for one in code.co_consts if type(one) is str and _KEY.fullmatch(one))
+            )
+        trace = trace.tb_next
+    return names
 
 
 def _arguments(body: bytes) -> list[tuple[str, str]]:

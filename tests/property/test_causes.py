@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
 
 import pytest
 from hypothesis import given
@@ -72,6 +75,24 @@ def test_another_function_text_or_type_is_another_cause_and_another_handler_is_n
     assert raised(refund, refuse, "closed") == first
     others = [raised(charge, decline, "closed"), raised(charge, refuse, "full"), cause_of_text("closed")]
     assert len({first.id, *(other.id for other in others)}) == 4
+
+
+def address_of(customer: Any, field: str) -> object:
+    return customer["email"].domain[field]
+
+
+@pytest.mark.parametrize(
+    ("customer", "title"),
+    [
+        ({}, "KeyError: 'email'"),
+        ({"email": None}, "AttributeError: 'NoneType' object has no attribute 'domain'"),
+        ({"email": SimpleNamespace(domain={})}, "KeyError: <text>"),
+    ],
+)
+def test_a_quoted_name_stays_only_if_it_stands_in_the_code(customer: object, title: str) -> None:
+    with pytest.raises((KeyError, AttributeError)) as caught:
+        address_of(customer, str(uuid4()))
+    assert cause_of(caught.value, f"{caught.typename}: {caught.value}").title == title
 
 
 def test_an_exception_may_name_its_cause() -> None:
