@@ -91,6 +91,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     http: str  # address, host:port
     session_timeout_ms: int
     fence_margin_ms: int
+    host: str = ""  # the name of its machine
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@ with the parts of the running node."""
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -94,6 +95,7 @@ class LocalNodeApi:
             http=str(config.http),
             session_timeout_ms=config.session_timeout_ms,
             fence_margin_ms=config.fence_margin_ms,
+            host=socket.gethostname(),
         )
 
     @property
