@@ -71,9 +71,9 @@ class Aside:
         name = name_of(Need(asked.kind, asked.title, search=asked.search))
         need = self._needs.get(name)
         if need is None:
-            raise RequestRefused(409, "It has gone already.", "title")
+            raise RequestRefused(409, "This is no longer in the list.", "title")
         if need.kind in NEVER:
-            raise RequestRefused(409, "This cannot be put aside: it waits for a person.", "kind")
+            raise RequestRefused(409, "This cannot be snoozed, because it waits for a person.", "kind")
         if asked.aside != (name in self._counts):
             self._put(name, need.count if asked.aside else None)
             what = "put aside" if asked.aside else "take back"

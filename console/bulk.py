@@ -79,7 +79,9 @@ class BulkJobs:
                 self._begin(job, self._act)
             elif job.state == "looking":
                 self._end(
-                    job, "failed", "The console was stopped while it looked for the tasks. Nothing was done."
+                    job,
+                    "failed",
+                    "The console was stopped while it searched for the tasks. Nothing was done.",
                 )
 
     async def close(self) -> None:
@@ -121,7 +123,7 @@ class BulkJobs:
             return False
         if job.state == "looking":
             self._running[job.id].cancel()
-            self._end(job, "failed", "It was stopped while it looked for the tasks. Nothing was done.")
+            self._end(job, "failed", "It was stopped while it searched for the tasks. Nothing was done.")
         else:
             job.state = "stopped"
             self._store.put_job(job)
@@ -154,7 +156,7 @@ class BulkJobs:
                 self._end(job, "failed", str(error))
             except Exception:  # noqa: BLE001 - a bug must not leave a job that seems to run
                 _log.exception("job %d has failed", job.id)
-                self._end(job, "failed", "This is a fault of the console; its log tells more.")
+                self._end(job, "failed", "The console has an internal error. See its log.")
 
         self._running[job.id] = asyncio.create_task(run())
 

@@ -104,7 +104,7 @@ class KeptRoutes:
     def _job(self, request: web.Request) -> BulkJob:
         job = self.jobs.get(int(request.match_info["id"]))
         if job is None:
-            raise RequestRefused(404, "This console knows no such job. They are kept for a week.")
+            raise RequestRefused(404, "There is no such bulk action. They are kept for a week.")
         return job
 
     async def _get_views(self, request: web.Request) -> web.Response:
@@ -115,9 +115,9 @@ class KeptRoutes:
         if asked.line:
             names = {view.name for view in self._store.views()}
             if asked.name in names:
-                raise RequestRefused(409, f"There is a saved search “{asked.name}” already.", "name")
+                raise RequestRefused(409, f"A saved search “{asked.name}” already exists.", "name")
             if len(names) >= VIEWS_MAX:
-                raise RequestRefused(409, f"There are {VIEWS_MAX} saved searches. Forget one first.")
+                raise RequestRefused(409, f"There are {VIEWS_MAX} saved searches. Delete one first.")
         self._store.put_view(View(asked.name, asked.line, request[PERSON].name))
         return await self._get_views(request)
 

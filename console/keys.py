@@ -67,19 +67,19 @@ class KeyHolders:
     async def holder(self, key: str) -> Person:
         """Returns the person who has this key. Raises RequestRefused."""
         if not key.isascii() or not key.isprintable():  # it could not be sent in an HTTP header
-            raise RequestRefused(401, "Nobody has this key.", "key")
+            raise RequestRefused(401, "This key is not valid.", "key")
         async with self._door:
             answer = await self._nodes.ask("GET", "/v1/me", token=key)
             if answer.status == 401:
                 await asyncio.sleep(WRONG_S)
         if answer.status == 401:
-            raise RequestRefused(401, "Nobody has this key, or not any more.", "key")
+            raise RequestRefused(401, "This key is not valid. It may have expired, or been revoked.", "key")
         if answer.status != 200:
             raise RequestRefused(answer.status, error_of(answer))
         found = msgspec.json.decode(answer.body, type=_Holder)
         if not found.name:
             raise RequestRefused(
-                401, "This is no key of a person. `oncekeeper access add NAME` makes one.", "key"
+                401, "This is not a personal key. Create one with `oncekeeper access add NAME`.", "key"
             )
         if found.role not in MAY_COME_IN:
             raise RequestRefused(403, f"{found.name} may {found.role}, and not look here.", "key")
@@ -98,7 +98,7 @@ class KeyHolders:
                 await self._look()
         may_stay = self._revisions.get(person.name) == person.revision
         if not may_stay and not self._knows_all:
-            raise RequestRefused(503, "The nodes cannot tell now whether you may still look here.")
+            raise RequestRefused(503, "The nodes cannot check your access at the moment.")
         return may_stay
 
     async def _look(self) -> None:

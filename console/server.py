@@ -225,7 +225,7 @@ class ConsoleServer:
         if person is None:
             raise RequestRefused(401, "You are not signed in.")
         if request.method != "GET" and not person.may_act and request.path != "/v1/logout":
-            raise RequestRefused(403, f"{person.name} may look, and not act")
+            raise RequestRefused(403, f"{person.name} has read-only access")
         if request.path.startswith(FOR_ADMINS) and not person.is_admin:
             raise RequestRefused(403, "Only an admin may do this.")
         return person
@@ -240,9 +240,9 @@ class ConsoleServer:
                 503, f"This link does not work now, because {why}. You can use a key."
             ) from None
         if person is None:
-            raise RequestRefused(401, "This link was used before, or is too old.")
+            raise RequestRefused(401, "This link has expired, or was already used.")
         response = reply(self._me_of(person))
-        self._let_in(response, person, "with a key" if given.key else "by a link")
+        self._let_in(response, person, "with a key" if given.key else "with a link")
         return response
 
     def _let_in(self, response: web.Response, person: Person, how: str) -> None:
@@ -394,10 +394,13 @@ def _told(name: str, path: str, body: dict[str, msgspec.Raw], answer: Answer) ->
     ``path``: /v1/KIND, /v1/KIND/ACT or /v1/KIND/NAME/ACT."""
     _, _, kind, *names = path.split("/")
     act = names[-1] if names else "submit"
-    count = len(msgspec.json.decode(body["ids"], type=list[str])) if "ids" in body else 1
+    ids = msgspec.json.decode(body["ids"], type=list[str]) if "ids" in body else None
+    count = 1 if ids is None else len(ids)
     target = kind if count > 1 else kind.removesuffix("s")
     if len(names) == 2:
         target += f" {names[0]}"
+    elif ids and count == 1:
+        target += f" {ids[0]}"
     for field in ("handler", "partition"):
         if field in body:
             target += f" {msgspec.json.decode(body[field])}"

@@ -54,13 +54,18 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     error: str = ""  # why the last look failed; the other fields are then from an earlier look
     tasks: dict[str, int] = {}
+    paused: int = 0  # a part of the waiting tasks, like ``blocked``
+    blocked: int = 0
+    estimated: bool = False  # the numbers of waiting and delayed tasks
     held: int = 0
     fresh: bool = True
     nodes: tuple[dict[str, Any], ...] = ()
     partitions: tuple[dict[str, Any], ...] = ()
     unreachable: tuple[str, ...] = ()
+    faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
     voters: tuple[str, ...] = ()
     queues: tuple[dict[str, Any], ...] = ()
+    queues_more: bool = False  # they may have more tasks than were counted
     needs: tuple[Need, ...] = ()
     aside: tuple[Need, ...] = ()
     point: Point | None = None
@@ -109,7 +114,7 @@ class Watcher:
                 picture = self._from_before(str(error))
             except Exception:  # noqa: BLE001 - a bug must not end all later looks; it is logged, and pages say it
                 _log.exception("the console could not look at the cluster")
-                picture = self._from_before("this is a fault of the console; its log tells more")
+                picture = self._from_before("the console has an internal error; see its log")
             async with self._changed:
                 self.picture = picture
                 self._changed.notify_all()
@@ -144,6 +149,12 @@ class Watcher:
         return Picture(
             at_ms=wall_ms(),
             tasks=status.tasks,
+            # Nodes of earlier releases lack the fields that are read with ``get``.
+            paused=raw.get("paused", 0),
+            blocked=raw.get("dependent", 0),
+            estimated=raw.get("estimated", False),
+            faults=raw.get("faults", {}),
+            queues_more=raw_queues.get("more", False),
             held=status.held,
             fresh=status.fresh,
             nodes=tuple(raw["nodes"]),

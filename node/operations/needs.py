@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from oncekeeper.node.telemetry.stall import OF_OUTBOX, WAY_OUT, Stall, told
+from oncekeeper.text.words import counted
 
 NAMES_MAX = 4
 CAUSE_HOURS = 7 * 24
@@ -164,7 +165,7 @@ def needs(
         handlers = sorted({suspect.handler for suspect in held if suspect.handler})
         yield Need(
             "suspects",
-            f"{_tasks(status.held)} may have run, and only a person can tell",
+            f"{counted(status.held, 'task is', 'tasks are')} in doubt, and a person must decide",
             _names(handlers),
             status.held,
             max((suspect.since_ms_ago for suspect in held), default=None),
@@ -177,10 +178,12 @@ def needs(
         is_explained = queue.paused or queue.queue in explained or not status.fresh
         if not is_explained and (queue.oldest_ms_ago or 0) > LATE_MS:
             title = f"Tasks of queue {queue.queue} have waited for more than ten minutes"
-            detail = f"{_tasks(queue.running)} of it run{'s' * (queue.running == 1)} now."
+            detail = f"It has {counted(queue.running, 'running task')}."
             yield Need("late", title, detail, 1, queue.oldest_ms_ago, queue.queue)
     for name in status.unreachable:
-        yield Need("node", f"{name} does not answer", "Look whether its machine and its supervisor run.")
+        yield Need(
+            "node", f"{name} does not answer", "Check that its machine and its supervisor are running."
+        )
     for node in status.nodes:
         for note in node.notes:
             # Each is a need of its own. If all were one, nobody would hear of a second trouble of the node.
@@ -191,7 +194,7 @@ def needs(
         yield Need("note", f"No node serves the queue {name}", what)
     for queue in queues:
         if queue.paused:
-            by = f"{queue.by} paused it; its tasks wait." if queue.by else "Its tasks wait."
+            by = f"Paused by {queue.by}." if queue.by else "Its tasks do not start."
             yield Need(
                 "queue", f"Queue {queue.queue} is paused", by, 1, queue.since_ms_ago, search=queue.queue
             )
@@ -226,10 +229,10 @@ def _of_dead(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
     """Yields the entries for dead tasks. The first entry also counts the tasks that wait for dead ones."""
     blocked = sum(stall.tasks for stall in status.stuck if stall.cause == "dead")
     entries = list(_by_error(status, causes))
-    which = "Dead tasks of this or another cause" if len(entries) > 1 else "Dead tasks"
+    which = "Dead letters of this or another cause" if len(entries) > 1 else "Dead letters"
     for need in entries:
         if blocked:
-            more = f"{which} hold up at least {_tasks(blocked)}: oncekeeper task list --state blocked"
+            more = f"{which} block at least {counted(blocked, 'task')}: oncekeeper task list --state blocked"
             need, blocked = msgspec.structs.replace(need, detail=f"{need.detail.rstrip('.')}. {more}"), 0
         yield need
 
@@ -238,8 +241,8 @@ def _by_error(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
     others = status.tasks.get("dead", 0)
     for cause in sorted(causes, key=lambda one: -one.dead):
         if cause.dead:
-            count = f"{cause.dead:,}+ tasks" if cause.dead_more else _tasks(cause.dead)
-            title = f"{count} gave up: {cause.title}"
+            count = f"{cause.dead:,}+ dead letters" if cause.dead_more else counted(cause.dead, "dead letter")
+            title = f"{count}: {cause.title}"
             # If not all dead tasks were examined, use the total, so that the count still grows with each new dead
             # task.
             known = status.tasks.get("dead", 0) if cause.dead_more else cause.dead
@@ -252,12 +255,8 @@ def _by_error(status: Status, causes: Sequence[KnownCause]) -> Iterator[Need]:
     is_partial = any(cause.dead_more for cause in causes) or bool(causes and status.unreachable)
     if others > 0 and not is_partial:
         more = "more " if others < status.tasks["dead"] else ""
-        title = f"{others:,} {more}task{'s' * (others != 1)} gave up"
-        yield Need("dead", title, "The list of dead tasks has their errors.", others)
-
-
-def _tasks(count: int) -> str:
-    return f"{count:,} task{'s' * (count != 1)}"
+        title = counted(others, f"{more}dead letter")
+        yield Need("dead", title, "The list of dead letters shows their errors.", others)
 
 
 def _names(names: Sequence[str]) -> str:

@@ -21,7 +21,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import lock_holder
 from tests.contract.test_console import ANSWERS, STATUS, TOKEN
-from tests.support.browser import GO, PATIENCE_MS, Browse, chromium, tool
+from tests.support.browser import AXE, GO, PATIENCE_MS, Browse, chromium, tool
 from tests.support.cli_server import Asked, FakeNode, serving
 from tests.support.cli_shop import command, oncekeeper
 
@@ -56,14 +56,12 @@ def thank(whom: str) -> None:
 """
 WHOM = "<img src=x onerror=alert(1)>"  # must stay text
 APP_OF_SHOP: dict[str, Any] = {"GET /v1/handlers": (200, {"app": "shop", "handlers": []})}
-SCREENS = "tasks", "submit", "errors", "suspects", "queues", "later", "nodes", "activity", "people", ""
+SCREENS = "tasks", "submit", "errors", "suspects", "queues", "schedules", "nodes", "activity", "people", ""
 SHOW = """(isShown) => {
   Object.defineProperty(document, 'hidden', { value: !isShown, configurable: true });
   document.dispatchEvent(new Event('visibilitychange'));
 }"""
 LOOKS = (1600, "light"), (1600, "dark"), (360, "light")  # width and colours
-AXE = """async () => (await axe.run()).violations.flatMap((rule) => rule.nodes.map((node) =>
-  `${rule.id}: ${node.failureSummary} ${node.html}`))"""
 
 
 @pytest.fixture(scope="module")
@@ -198,15 +196,15 @@ def test_failures_of_one_cause_are_retried_together_and_the_page_may_be_closed_m
     with browser(complaints) as page:
         page.goto(link)
         refused = page.get_by_role("listitem").filter(
-            has_text="12 tasks gave up: ConnectionError: order <n> was refused"
+            has_text="12 dead letters: ConnectionError: order <n> was refused"
         )
         expect(refused).to_be_visible()
-        expect(page.get_by_text("3 tasks gave up: ValueError: no address for <whom>")).to_be_visible()
+        expect(page.get_by_text("3 dead letters: ValueError: no address for <whom>")).to_be_visible()
         (directory / "bank-is-open").touch()
         refused.get_by_role("button", name="Retry all").click()
         expect(page.get_by_role("heading", name="12 tasks would run again")).to_be_visible()
         assert not (directory / "paid").exists(), "looking changes nothing"
-        page.get_by_label("How quickly").select_option("10 a second")
+        page.get_by_label("Rate").select_option("10 per second")
         page.get_by_role("button", name="Retry 12 tasks").click()
         expect(page.get_by_role("progressbar")).to_be_visible()
     killed = lock_holder(directory / "oncekeeper-data/console.lock")
@@ -234,12 +232,12 @@ def test_a_person_signs_in_with_a_key_until_an_admin_takes_it_away(directory: Pa
     url = oncekeeper(directory, "console")["url"]
     with browser(complaints) as page:
         page.goto(url)
-        page.get_by_label("Your key").fill(key)
+        page.get_by_label("Access key").fill(key)
         page.keyboard.press("Enter")
         expect(page.get_by_role("button", name="eve")).to_be_visible()
-        expect(page.get_by_role("link", name="People")).to_have_count(0)
+        expect(page.get_by_role("link", name="Access")).to_have_count(0)
         oncekeeper(directory, "access", "remove", "eve")
-        expect(page.get_by_label("Your key")).to_be_visible()
+        expect(page.get_by_label("Access key")).to_be_visible()
     # The browser itself says that the page was refused what it asked for.
     assert [each for each in complaints if "401" not in each] == []
 
@@ -283,7 +281,7 @@ def test_a_selection_stays_while_tasks_arrive_and_a_colleague_sees_the_same_view
         page.keyboard.press("Enter")
         page.get_by_label(f"Select {first}").check()
         second = give_up("ida and karl")
-        expect(page.get_by_role("button", name="1 newer · show")).to_be_visible()
+        expect(page.get_by_role("button", name="Show 1 new")).to_be_visible()
         expect(page.get_by_label(f"Select {second}")).to_have_count(0)
         page.keyboard.press(".")
         expect(page.get_by_label(f"Select {second}")).not_to_be_checked()
@@ -390,7 +388,7 @@ def test_an_act_on_very_many_tasks_waits_until_a_person_has_typed_their_number(b
         page.get_by_role("button", name="Retry all that match").click()
         button = page.get_by_role("button", name="Retry 1,201 tasks")
         button.click(force=True)
-        expect(page.get_by_role("status")).to_contain_text("Type their number first: 1,201")
+        expect(page.get_by_role("status")).to_contain_text("type the number of tasks: 1,201")
         assert "/v1/tasks/retry" not in [asked.path for asked in node.asked]
         page.get_by_label("How many tasks?").fill("1201")
         button.click()

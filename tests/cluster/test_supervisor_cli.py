@@ -174,7 +174,7 @@ def test_an_act_in_the_console_goes_on_though_the_leader_is_killed(shared):
             page.get_by_label("Find tasks").fill("state:waiting")
             page.keyboard.press("Enter")
             page.get_by_role("button", name="Cancel all that match").click()
-            page.get_by_label("How quickly").select_option("10 a second")
+            page.get_by_label("Rate").select_option("10 per second")
             page.get_by_role("button", name="Cancel 24 tasks").click()
             expect(page.get_by_role("progressbar")).to_be_visible()
             kill_and_await(shared, leader(shared))

@@ -204,7 +204,7 @@ async def test_the_page_of_a_person_who_is_signed_in_begins_with_what_needs_them
             first = json.loads(first_answer(await page.text()))
         assert (first["name"], first["cluster"]) == ("</script><b>ann", "/srv/data")
         assert [need["title"] for need in first["picture"]["needs"]] == [
-            "1 task may have run, and only a person can tell"
+            "1 task is in doubt, and a person must decide"
         ]
 
 
@@ -217,9 +217,9 @@ async def test_the_stream_tells_what_needs_a_person() -> None:
     async with browsing() as (browser, node):
         await sign_in(browser, Person("ann"))
         async with browser.get("/v1/stream") as stream:
-            assert await picture(stream) == ["1 task may have run, and only a person can tell"]
+            assert await picture(stream) == ["1 task is in doubt, and a person must decide"]
             node.answers["GET /v1/status"] = (200, STATUS | {"held": 0, "unreachable": ["n2"]})
-            while (titles := await picture(stream)) == ["1 task may have run, and only a person can tell"]:
+            while (titles := await picture(stream)) == ["1 task is in doubt, and a person must decide"]:
                 pass
             assert titles == ["n2 does not answer"]
 
@@ -230,7 +230,7 @@ async def test_dead_tasks_are_counted_if_the_nodes_are_of_a_release_that_knows_n
     async with browsing(**{"GET /v1/status": (200, status), "GET /v1/errors": unknown}) as (browser, _):
         await sign_in(browser, Person("ann"))
         async with browser.get("/v1/stream") as stream:
-            assert await picture(stream) == ["7 tasks gave up"]
+            assert await picture(stream) == ["7 dead letters"]
 
 
 async def picture(stream: Any) -> list[str]:

@@ -261,7 +261,7 @@ async def test_each_act_of_a_person_is_told_and_refused_ones_that_changed_nothin
         async with browser.get("/v1/activity") as answer:
             acts = (await answer.json())["acts"]
         assert [(act["what"], act["target"], act["tasks"], act["outcome"]) for act in reversed(acts)] == [
-            ("sign in", "by a link", 0, ""),
+            ("sign in", "with a link", 0, ""),
             ("submit", "task shop.charge", 1, ""),
             ("pause", "queue mail", 0, ""),
             ("skip", "partition 3", 0, ""),

@@ -60,7 +60,7 @@ async def test_what_was_told_is_not_taken_back_while_the_nodes_cannot_know_it(
     monkeypatch.setattr(watcher, "IDLE_LOOK_S", 0.01)
     file = tmp_path / "console.db"
     before = Store(file)
-    before.put_told("suspects ", "1 task may have run, and only a person can tell")
+    before.put_told("suspects ", "1 task is in doubt, and a person must decide")
     before.close()
     told: list[tuple[str, str]] = []
     seen = asyncio.Event()
@@ -90,7 +90,7 @@ def test_a_full_disk_is_logged_and_does_not_end_the_webhook(
 ) -> None:
     monkeypatch.setattr(store, "_SCHEMA", store._SCHEMA + "PRAGMA query_only = 1;")
     kept = Store(None)
-    kept.put_told("cause c1", "12 tasks gave up")
+    kept.put_told("cause c1", "12 dead letters")
     assert kept.told() == {}
     assert "could not store what was told" in caplog.text
 

@@ -15,6 +15,8 @@ GO = """(screen) => new Promise((done) => {
   addEventListener('hashchange', () => requestAnimationFrame(() => requestAnimationFrame(done)), { once: true });
   location.hash = `#/${screen}`;
 })"""
+AXE = """async () => (await axe.run()).violations.flatMap((rule) => rule.nodes.map((node) =>
+  `${rule.id}: ${node.failureSummary} ${node.html}`))"""
 Browse = Callable[[list[str]], AbstractContextManager[Page]]
 
 

@@ -3,13 +3,13 @@
 import { useState } from "preact/hooks";
 import { get, post } from "./api";
 import { number, tasks } from "./format";
-import { Act, At, Card, Id, Shape, Trouble, useAsked, WORDS } from "./parts";
+import { Act, At, Card, Id, Missing, Shape, Trouble, useAsked, wordFor } from "./parts";
 import { params, parse } from "./query";
 import { act, go, picture, reason, search, tell } from "./state";
 import type { Job, Many, State } from "./types";
 
 const AGAIN_MS = 1000;
-const HINT = "First it shows which tasks these are";
+const HINT = "Shows the matching tasks first. Nothing changes until you confirm.";
 const RATES = [0, 1, 10, 100, 1000];
 const TYPED_FROM = 1000; // for more tasks than these, a person types how many they are
 const SAID: Record<Many, { button: string; will: string; did: [string, string] }> = {
@@ -45,7 +45,7 @@ export function ForAll({ line }: { line: string }) {
   const can: Many | null = state === "dead" ? "retry" : state === "waiting" || state === "delayed" ? "cancel" : null;
   if (!can || !picture.value?.tasks[state as State]) return null;
   return (
-    <Act kind="quiet" onClick={() => look(can, line, "")} hint={HINT}>
+    <Act onClick={() => look(can, line, "")} hint={HINT}>
       {SAID[can].button} all that match…
     </Act>
   );
@@ -73,11 +73,11 @@ export function Bulk({ id }: { id: string }) {
           {isOpen && left > 0 && (
             <>
               <label class="soft">
-                <span class="unseen">How quickly</span>
+                <span class="unseen">Rate</span>
                 <select value={rate} onChange={(event) => setRate(Number(event.currentTarget.value))}>
                   {RATES.map((each) => (
                     <option key={each} value={each}>
-                      {each ? `${number(each)} a second` : "all at once"}
+                      {each ? `${number(each)} per second` : "all at once"}
                     </option>
                   ))}
                 </select>
@@ -94,7 +94,7 @@ export function Bulk({ id }: { id: string }) {
               )}
               <Act
                 kind="main"
-                not={!isMeant && `These are very many tasks. Type their number first: ${number(left)}.`}
+                not={!isMeant && `To confirm, type the number of tasks: ${number(left)}.`}
                 onClick={() => change("start", `${tasks(left)} will ${said.will}`, { rate })}
               >
                 {said.button} {tasks(left)}
@@ -102,24 +102,22 @@ export function Bulk({ id }: { id: string }) {
             </>
           )}
           {(job.state === "running" || job.state === "looking") && (
-            <Act onClick={() => change("stop", "It is stopped")}>Stop</Act>
+            <Act onClick={() => change("stop", "Stopped")}>Stop</Act>
           )}
         </div>
       </header>
       <p class="soft">
-        <a href={`#/${search(job.line)}`}>{job.title || job.line}</a> · {job.by}, <At at={new Date(job.made_ms).toISOString()} />
+        <a class="link" href={`#/${search(job.line)}`}>{job.title || job.line}</a> · {job.by}, <At at={new Date(job.made_ms).toISOString()} />
       </p>
       <Trouble text={asked.error || job.trouble} />
-      {job.missing.length > 0 && (
-        <Trouble text={`${job.missing.join(", ")} did not answer: there may be more of these tasks.`} />
-      )}
-      {job.more && <Trouble text="There are more than these. Do the same again afterwards." />}
+      <Missing of={{ unreachable: job.missing }} what="Matching tasks" />
+      {job.more && <Trouble text="More tasks match than one bulk action can take. Repeat it afterwards." />}
       {job.state === "running" && (
         <div class="progress">
           <progress value={job.handled} max={job.matches} aria-label="Progress" />
           <span>
             {number(job.handled)} of {number(job.matches)}{" "}
-            <span class="soft">· You may close this page: the console goes on.</span>
+            <span class="soft">· This continues if you close the page.</span>
           </span>
         </div>
       )}
@@ -134,7 +132,7 @@ function heading(job: Job): string {
   const said = SAID[job.act];
   switch (job.state) {
     case "looking":
-      return `Looking for the tasks: ${number(job.matches)} so far`;
+      return `Searching: ${tasks(job.matches)} so far`;
     case "ready":
       return job.matches ? `${tasks(job.matches)} would ${said.will}` : "No task matches any more";
     case "running":
@@ -151,10 +149,10 @@ function Became({ states, of }: { states: Answer["states"]; of: number }) {
   const followed = Object.values(states).reduce((sum, count) => sum + count, 0);
   return (
     <ul class="became">
-      <li class="soft">{followed < of ? `Of the first ${number(followed)} now` : "Now"}</li>
+      <li class="soft">{followed < of ? `Current state of the first ${number(followed)}:` : "Current state:"}</li>
       {Object.entries(states).map(([state, count]) => (
         <li key={state}>
-          <Shape of={state} /> {number(count)} {WORDS[state as State]}
+          <Shape of={state} /> {number(count)} {wordFor(state as State, count)}
         </li>
       ))}
     </ul>
@@ -173,7 +171,7 @@ function Refused({ job }: { job: Job }) {
               <td>{why}</td>
               <td class="right">{number(count)}</td>
               <td class="right">
-                <a href={`#/task/${job.examples[why]}`}>one of them</a>
+                for example <Id id={job.examples[why] ?? ""} />
               </td>
             </tr>
           ))}
@@ -195,9 +193,7 @@ function First({ job }: { job: Job }) {
           {job.first.map((row) => (
             <tr key={row.id} id={`row-${row.id}`} onClick={() => go(`task/${row.id}`)}>
               <td>
-                <a href={`#/task/${row.id}`} onClick={(event) => event.stopPropagation()}>
-                  <Id id={row.id} />
-                </a>
+                <Id id={row.id} />
               </td>
               <td>{row.handler}</td>
               <td class="wide error">{row.error}</td>

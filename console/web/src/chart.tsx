@@ -39,7 +39,7 @@ export function Chart({ points }: { points: Point[] }) {
         onPointerMove={move}
         onPointerLeave={() => setAt(null)}
         role="img"
-        aria-label="Tasks executed a second in the last minutes"
+        aria-label="Tasks executed per second in the last minutes"
       >
         <path class="grid" d={`M0 ${y(top)}H${WIDTH}M0 ${y(top / 2)}H${WIDTH}`} />
         {line.length > 1 && (
@@ -52,7 +52,7 @@ export function Chart({ points }: { points: Point[] }) {
       </svg>
       <figcaption>
         <span>{Math.round(span / 60_000)} min ago</span>
-        <span>{pointed ? `${time(pointed[0])}: ${number(Math.round(pointed[1]))} a second` : ""}</span>
+        <span>{pointed ? `${time(pointed[0])}: ${number(Math.round(pointed[1]))} per second` : ""}</span>
         <span>now</span>
       </figcaption>
     </figure>

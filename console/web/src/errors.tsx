@@ -1,32 +1,41 @@
 // Why tasks failed: a thousand failures of one cause are one line.
 import { get } from "./api";
 import { RetryAll } from "./bulk";
-import { number } from "./format";
+import { epoch, number } from "./format";
 import { EditNote, NoteOn, type Notes, useNotes } from "./notes";
-import { Ago, Empty, Shape, Table, Trouble, useAsked } from "./parts";
+import { Ago, Empty, Missing, Shape, Trouble, useAsked } from "./parts";
 import { write } from "./query";
 import { go, place, search } from "./state";
-import type { Cause } from "./types";
+import { type Column, Table } from "./table";
+import type { Cause, Gathered } from "./types";
 
 const AGAIN_MS = 3000;
 const SPANS: [number, string][] = [
-  [1, "this hour"],
+  [1, "This hour"],
   [24, "24 hours"],
   [168, "7 days"],
 ];
 const HOURS = 24;
+const SHOWN = 100;
 const BARS = 24;
+const COLUMNS: Column<Cause>[] = [
+  { name: "Error", by: (one) => one.title },
+  { name: "Over time", kind: "extra" },
+  { name: "Failures", kind: "right", hint: "Failed attempts", by: (one) => one.failed },
+  { name: "Last seen", kind: "right", by: (one) => epoch(one.last) },
+  { name: "Dead letters", kind: "right", by: (one) => one.dead },
+];
 
 export function Errors() {
   const hours = Number(place.value.query.get("hours")) || HOURS;
-  const ask = () => get<{ errors: Cause[]; unreachable: string[] }>("v1/errors", { hours });
+  const ask = () => get<Gathered & { errors: Cause[] }>("v1/errors", { hours, limit: SHOWN });
   const asked = useAsked(ask, String(hours), AGAIN_MS);
   const notes = useNotes();
   const causes = asked.value?.errors;
   return (
     <>
       <header class="head">
-        <h1>Why tasks failed</h1>
+        <h1>Errors by cause</h1>
         <div class="tabs acts">
           {SPANS.map(([length, name]) => (
             <button type="button" key={length} aria-pressed={hours === length} onClick={() => go(`errors?hours=${length}`, true)}>
@@ -36,22 +45,15 @@ export function Errors() {
         </div>
       </header>
       <Trouble text={asked.error} />
-      {asked.value?.unreachable.length ? (
-        <Trouble text={`${asked.value.unreachable.join(", ")} did not answer: failures there may be missing.`} />
-      ) : null}
+      <Missing of={asked.value} what="Failures" />
       {!causes ? (
-        <div class="loading" />
+        !asked.error && <div class="loading" />
       ) : causes.length ? (
-        <Table
-          columns={{ Cause: "", "Failures by hour": "extra", Failures: "right", Last: "right", "Gave up": "right" }}
-          hasActs
-        >
-          {causes.map((cause) => (
-            <Row key={cause.cause} cause={cause} notes={notes} />
-          ))}
+        <Table columns={COLUMNS} rows={causes} hasActs hasMore={causes.length === SHOWN}>
+          {(cause) => <Row key={cause.cause} cause={cause} notes={notes} />}
         </Table>
       ) : (
-        <Empty>No task has failed.</Empty>
+        <Empty>No task has failed in this period.</Empty>
       )}
     </>
   );
@@ -78,10 +80,10 @@ function Row({ cause, notes }: { cause: Cause; notes: Notes }) {
       <td class="right" data-name="failures">
         {number(cause.failed)}
       </td>
-      <td class="right soft" data-name="last">
+      <td class="right soft" data-name="last seen">
         <Ago at={cause.last} />
       </td>
-      <td class="right" data-name="gave up">
+      <td class="right" data-name="dead letters">
         {cause.dead ? (
           <span class="state dead">
             <Shape of="dead" />

@@ -21,7 +21,7 @@ export function Jump({ screens, close }: { screens: Goal[]; close: () => void })
   const handlers = useAsked(() => get<{ handlers: Handler[] }>("v1/handlers"), "").value?.handlers ?? [];
   const goals = [
     ...screens,
-    { name: "New task", what: "screen", to: "submit" },
+    { name: "New task", what: "page", to: "submit" },
     ...(picture.value?.queues ?? []).map(({ queue }) => ({ name: queue, what: "queue", to: search(write({ queue })) })),
     ...handlers.map(({ name }) => ({ name, what: "handler", to: search(write({ handler: name })) })),
   ];
@@ -52,11 +52,11 @@ export function Jump({ screens, close }: { screens: Goal[]; close: () => void })
         <input
           type="text"
           role="combobox"
-          aria-label="Go to a screen, queue, handler or task"
+          aria-label="Go to a page, queue, handler or task"
           aria-expanded="true"
           aria-controls="goals"
           aria-activedescendant={`goal-${at}`}
-          placeholder="A screen, queue, handler, id or key:order-77"
+          placeholder="A page, queue, handler, ID or key:order-77"
           autocomplete="off"
           spellcheck={false}
           ref={(box) => box?.focus()}
@@ -67,7 +67,7 @@ export function Jump({ screens, close }: { screens: Goal[]; close: () => void })
           }}
           onKeyDown={press}
         />
-        <ul id="goals" role="listbox" aria-label="Goals">
+        <ul id="goals" role="listbox" aria-label="Results">
           {shown.map((goal, index) => (
             <li
               key={`${goal.what} ${goal.name}`}

@@ -4,15 +4,16 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { time } from "./format";
 import { Activity } from "./activity";
 import { Bulk } from "./bulk";
+import { Delayed } from "./delayed";
 import { Errors } from "./errors";
 import { Jump } from "./jump";
-import { Later } from "./later";
 import { Nodes } from "./nodes";
 import { Overview } from "./overview";
 import { filled, isTyping, Shape, Trouble } from "./parts";
 import { People } from "./people";
 import { target } from "./query";
 import { Queues } from "./queues";
+import { Schedules } from "./schedules";
 import * as shared from "./state";
 import { Submit } from "./submit";
 import { Suspects } from "./suspects";
@@ -25,28 +26,27 @@ const SCREENS = [
   { path: "errors", name: "Errors", key: "e", shape: "dead" },
   { path: "suspects", name: "In doubt", key: "s", shape: "suspect" },
   { path: "queues", name: "Queues", key: "q", shape: "queue" },
-  { path: "later", name: "Later", key: "l", shape: "delayed" },
+  { path: "schedules", name: "Schedules", key: "l", shape: "delayed" },
   { path: "nodes", name: "Nodes", key: "n", shape: "node" },
   { path: "activity", name: "Activity", key: "a", shape: "again" },
-  { path: "people", name: "People", key: "p", shape: "person", admin: true },
+  { path: "people", name: "Access", key: "p", shape: "person", admin: true },
 ];
 
 const screens = () => SCREENS.filter((screen) => !screen.admin || shared.me.value?.is_admin);
 
 /** Pages that belong to a screen. */
-const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity" };
+const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity", later: "schedules" };
 
 const KEYS = [
-  ["/", "search: an id, a key, words"],
-  ["Ctrl K", "go to a screen, queue, handler or task"],
-  ["g then o t e s q l n a p", "go to a screen"],
-  ["j k", "move in a list"],
-  ["x", "select"],
-  ["Enter", "open"],
-  [".", "show newer tasks"],
-  ["e n c", "in doubt: it took effect, it did not, ask the check"],
+  ["/", "search tasks"],
+  ["Ctrl K", "go to a page, queue, handler or task"],
+  ["j k", "next row, previous row"],
+  ["x", "select the row"],
+  ["Enter", "open the row"],
+  [".", "show new tasks"],
+  ["e n c", "in doubt: it took effect, it did not, check again"],
   ["r c", "retry, cancel"],
-  ["?", "this list"],
+  ["?", "show these shortcuts"],
 ];
 
 function Mark() {
@@ -91,18 +91,18 @@ function Settings() {
   const next = themes[(themes.indexOf(theme.value) + 1) % themes.length] as shared.Theme;
   return (
     <div class="settings">
-      <button type="button" onClick={() => (theme.value = next)} title={`Change to ${next}`}>
-        {theme.value === "system" ? "Colours: system" : theme.value === "dark" ? "Dark" : "Light"}
+      <button type="button" onClick={() => (theme.value = next)} title={`Switch to ${next}`}>
+        Theme: {theme.value}
       </button>
       <button
         type="button"
         onClick={() => (clock.value = clock.value === "utc" ? "local" : "utc")}
-        title="Change between local time and UTC"
+        title="Switch between local time and UTC"
       >
-        {clock.value === "utc" ? "UTC" : "Local time"}
+        Time: {clock.value === "utc" ? "UTC" : "local"}
       </button>
-      <button type="button" onClick={shared.signOut} title={me.value?.may_act ? "May act" : "May look, and not act"}>
-        {me.value?.name} · sign out
+      <button type="button" onClick={shared.signOut} title={me.value?.may_act ? "You may view and change" : "You have read-only access"}>
+        Sign out ({me.value?.name})
       </button>
     </div>
   );
@@ -136,7 +136,7 @@ function Search() {
         type="text"
         autocomplete="off"
         spellcheck={false}
-        placeholder="Find a task: id, key:order-77, state:dead, since:2h, or words of its error"
+        placeholder="Search tasks: ID, key:order-77, state:dead-letter, since:2h, or error text"
         aria-label="Find tasks"
         onKeyDown={(event) => event.key === "Escape" && box.current?.blur()}
       />
@@ -152,7 +152,7 @@ function Live() {
   const [kind, text] = !shared.connected.value
     ? ["off", "not connected"]
     : seen?.error
-      ? ["off", "no answer"]
+      ? ["off", "no status"]
       : seen && !seen.fresh
         ? ["off", "no quorum"]
         : behind > 5
@@ -169,9 +169,9 @@ function Live() {
 function Strip() {
   const seen = shared.picture.value;
   if (!seen) return null;
-  if (seen.error) return <Trouble text={`The nodes do not answer: ${seen.error}. What you see is from before.`} />;
+  if (seen.error) return <Trouble text={`Cannot get the cluster's status: ${seen.error}. What you see may be out of date.`} />;
   const isToldBelow = shared.place.value.path[0] === "";
-  if (!seen.fresh && !isToldBelow) return <Trouble text="There is no quorum: you can read, and change nothing, until it is back." />;
+  if (!seen.fresh && !isToldBelow) return <Trouble text="There is no quorum, so the console is read-only until it is back." />;
   return null;
 }
 
@@ -195,9 +195,9 @@ function Toasts() {
 function Keys({ close }: { close: () => void }) {
   return (
     <div class="veil" onClick={close}>
-      <section class="card keys" role="dialog" aria-label="Keys">
+      <section class="card keys" role="dialog" aria-label="Keyboard shortcuts">
         <dl>
-          {KEYS.map(([key, does]) => (
+          {[...KEYS, ...screens().map(({ key, name }) => [`g ${key}`, `go to ${name}`])].map(([key, does]) => (
             <div key={key}>
               <dt>
                 <kbd>{key}</kbd>
@@ -208,6 +208,15 @@ function Keys({ close }: { close: () => void }) {
         </dl>
       </section>
     </div>
+  );
+}
+
+function SchedulesAndDelayed() {
+  return (
+    <>
+      <Schedules />
+      <Delayed />
+    </>
   );
 }
 
@@ -222,7 +231,8 @@ const PAGES: Record<string, (id: string) => JSX.Element> = {
   bulk: (id) => <Bulk id={id} key={id} />,
   activity: () => <Activity />,
   people: () => <People />,
-  later: () => <Later />,
+  schedules: () => <SchedulesAndDelayed />,
+  later: () => <SchedulesAndDelayed />, // its address in earlier releases
   nodes: () => <Nodes />,
 };
 
@@ -248,7 +258,7 @@ function SignedOut() {
       {shared.provider.value && (
         <p>
           <a class="act main" href="sign-in" onClick={shared.comeBackHere}>
-            Sign in at {shared.provider.value}
+            Sign in with {shared.provider.value}
           </a>
         </p>
       )}
@@ -258,8 +268,8 @@ function SignedOut() {
           type="password"
           name="key"
           required
-          aria-label="Your key"
-          placeholder="Your key"
+          aria-label="Access key"
+          placeholder="Access key"
           autocomplete="current-password"
           ref={(box) => box?.focus()}
         />
@@ -268,7 +278,7 @@ function SignedOut() {
         </button>
       </form>
       <p class="soft">
-        No key? This command prints a link that signs you in. Run it where the cluster's data directory is:
+        No key? Run this command in the folder that has the cluster's data directory. It prints a sign-in link.
       </p>
       <pre>oncekeeper console</pre>
     </main>
@@ -324,7 +334,7 @@ function Page() {
       {isHelping && <Keys close={() => setHelping(false)} />}
       {isJumping && (
         <Jump
-          screens={screens().map(({ name, path }) => ({ name, what: "screen", to: path }))}
+          screens={screens().map(({ name, path }) => ({ name, what: "page", to: path }))}
           close={() => setJumping(false)}
         />
       )}

@@ -1,81 +1,114 @@
-import { number, span } from "./format";
-import { Card, DOES, Fact, Trouble } from "./parts";
-import { picture } from "./state";
+import { get } from "./api";
+import { counted, fullTime, number, span } from "./format";
+import { Card, Details, Fact, Trouble, useAsked } from "./parts";
+import { now, picture } from "./state";
 import type { Node, Partition } from "./types";
 
+const AGAIN_MS = 5000;
 const LEASE_MS = 3000; // fills the bar: what is left of a lease right after a heartbeat, by default
 
+/** A row of /v1/nodes. That of a node that does not answer has only `node`, `http` and `error`. */
+interface Identity {
+  node: string;
+  http?: string;
+  error?: string;
+  host?: string;
+  version?: string;
+  build?: string;
+  started?: string;
+}
+
 export function Nodes() {
+  const asked = useAsked(() => get<{ nodes: Identity[] }>("v1/nodes"), "nodes", AGAIN_MS);
   const seen = picture.value;
   if (!seen) return <div class="loading" />;
+  const identity = (name: string) => asked.value?.nodes.find((one) => one.node === name);
   const all = seen.nodes.length + seen.unreachable.length;
   const voting = seen.nodes.filter((node) => seen.voters.includes(node.node)).length;
   const spare = voting - (Math.floor(seen.voters.length / 2) + 1);
   return (
     <>
       <h1>
-        {seen.nodes.length} of {all} nodes work together
+        {seen.nodes.length} of {counted(all, "node")} up
       </h1>
       <p class="soft">
         {spare < 0
-          ? "Less than a majority: no task starts."
+          ? "There is no quorum, so no task starts."
           : spare === 0
-            ? "One more loss stops all work."
-            : `${spare === 1 ? "One" : spare} may fail, and work goes on.`}
-        {all > seen.voters.length && ` This counts ${seen.voters.join(", ")}. The others have no vote, and may all fail.`}
+            ? `If ${all === 1 ? "it" : "another node"} fails, all work stops.`
+            : `Work continues if ${counted(spare, "node")} fail${spare === 1 ? "s" : ""}.`}
+        {all > seen.voters.length && ` This counts the voting nodes: ${seen.voters.join(", ")}. The others may all fail.`}
       </p>
-      {seen.unreachable.map((name) => (
-        <Trouble key={name} text={`${name} does not answer. If it was killed, its supervisor starts it again.`} />
-      ))}
+      <Trouble text={asked.error} />
+      {seen.unreachable.map((name) => {
+        if (seen.faults?.[name]) return <Trouble key={name} text={`${name} answers with an error: ${seen.faults[name]}`} />;
+        const why = identity(name)?.error;
+        return <Trouble key={name} text={`${name} is unreachable${why ? ` (${why})` : ""}. If it crashed, its supervisor restarts it.`} />;
+      })}
       <div class="machines">
         {seen.nodes.map((node) => (
-          <Machine key={node.node} node={node} partitions={seen.partitions.filter((one) => one.owner === node.node)} />
+          <Machine
+            key={node.node}
+            node={node}
+            identity={identity(node.node)}
+            partitions={seen.partitions.filter((one) => one.owner === node.node)}
+          />
         ))}
       </div>
     </>
   );
 }
 
-function Machine({ node, partitions }: { node: Node; partitions: Partition[] }) {
+function Machine({ node, identity, partitions }: { node: Node; identity: Identity | undefined; partitions: Partition[] }) {
   const { busy = 0, restarts = 0, ...kinds } = node.workers;
   const workers = Object.values(kinds).reduce((sum, count) => sum + count, 0);
-  const share = Math.min(1, node.lease_left_ms / LEASE_MS);
+  const { host, http, version, build, started } = identity ?? {};
   return (
-    <Card
-      kind="machine"
-      title={node.node}
-      side={<span class={node.role === "leader" ? "tag leads" : "tag"}>{DOES[node.role] ?? "follows"}</span>}
-    >
+    <Card kind="machine" title={node.node} side={<span class={node.role === "leader" ? "tag leads" : "tag"}>{node.role}</span>}>
       <dl>
-        <Fact name="takes work">{node.takes_work ? "yes" : <span class="bad">no</span>}</Fact>
-        <Fact name="lease">
-          <meter value={share} aria-label="Lease left" /> {node.lease_left_ms > 0 ? span(node.lease_left_ms) : "ended"}
+        <Fact name="Host">
+          {host} <span class="soft">{http ?? "–"}</span>
         </Fact>
-        <Fact name="running">{number(node.running)}</Fact>
-        <Fact name="settled since its start">{number(node.tasks_settled)}</Fact>
-        <Fact name="workers">
+        <Fact name="Version">
+          <span title={build && `Build ${build}`}>{version ?? "–"}</span>
+        </Fact>
+        {node.code && <Fact name="Deployed code">{node.code}</Fact>}
+        <Fact name="Uptime">
+          {started ? <time title={`Since ${fullTime(started)}`}>{span(now.value - Date.parse(started))}</time> : "–"}
+        </Fact>
+        <Fact name="Accepts tasks">{node.takes_work && partitions.length ? "yes" : <span class="bad">no{node.takes_work && ", it has no partition"}</span>}</Fact>
+        <Fact name="Running">{number(node.running)}</Fact>
+        <Fact name="Processed since start">{number(node.tasks_settled)}</Fact>
+        <Fact name="Workers">
           {busy} of {workers} busy
-          {restarts > 0 && <span class="soft"> · {number(restarts)} {restarts === 1 ? "restart" : "restarts"}</span>}
-        </Fact>
-        {node.code && <Fact name="code">{node.code}</Fact>}
-        <Fact name="ledger">
-          {number(node.applied_index)} <span class="soft">in term {node.term}</span>
-        </Fact>
-        <Fact name="process">{node.pid}</Fact>
-        <Fact name="partitions">
-          <span class="partitions">
-            {partitions.map((one) => (
-              <span key={one.partition} title={`${one.waiting} wait, ${one.running} run`} class={one.waiting ? "some" : ""}>
-                {one.partition}
-              </span>
-            ))}
-            {partitions.length === 0 && "none, so it gets no tasks"}
-          </span>
+          {restarts > 0 && <span class="soft"> · {counted(restarts, "restart")}</span>}
         </Fact>
       </dl>
       {node.notes.map((note) => (
         <Trouble key={note} text={note} />
       ))}
+      <Details of="process, lease, partitions">
+        <dl>
+          <Fact name="Process ID">{node.pid}</Fact>
+          <Fact name="Lease">
+            <meter value={Math.min(1, node.lease_left_ms / LEASE_MS)} aria-label="Lease left" />{" "}
+            {node.lease_left_ms > 0 ? span(node.lease_left_ms) : "expired"}
+          </Fact>
+          <Fact name="Ledger index">
+            {number(node.applied_index)} <span class="soft">in term {node.term}</span>
+          </Fact>
+          <Fact name="Partitions">
+            <span class="partitions">
+              {partitions.map((one) => (
+                <span key={one.partition} title={`${one.waiting} waiting, ${one.running} running`} class={one.waiting ? "some" : ""}>
+                  {one.partition}
+                </span>
+              ))}
+              {partitions.length === 0 && "none"}
+            </span>
+          </Fact>
+        </dl>
+      </Details>
     </Card>
   );
 }

@@ -40,8 +40,8 @@ export function EditNote({ cause, title, notes }: { cause: string; title: string
   };
   if (!isWriting) {
     return (
-      <Act kind="quiet" onClick={() => setWriting(true)} hint="What you know of this cause, for everybody here">
-        {before ? "Change note" : "Note…"}
+      <Act onClick={() => setWriting(true)} hint="Everybody who uses this console sees the note">
+        {before ? "Edit note…" : "Add note…"}
       </Act>
     );
   }
@@ -50,10 +50,10 @@ export function EditNote({ cause, title, notes }: { cause: string; title: string
       <input
         name="text"
         aria-label={`Note on ${title}`}
-        placeholder="What do you know? Then Enter"
+        placeholder="Type a note, and press Enter"
         maxLength={CHARS_MAX}
         autocomplete="off"
-        value={before}
+        defaultValue={before}
         ref={(box) => box?.focus()}
         onKeyDown={(event) => event.key === "Escape" && setWriting(false)}
       />

@@ -1,11 +1,12 @@
 import { post, part } from "./api";
 import { RetryAll } from "./bulk";
 import { Chart } from "./chart";
-import { fromNow, number, span } from "./format";
+import { countOf, fromNow, number, span } from "./format";
 import { NoteOn, useNotes } from "./notes";
-import { Act, Card, DOES, Shape, WORDS } from "./parts";
+import { Act, Card, Shape, wordFor } from "./parts";
 import { write } from "./query";
-import { inUse, PauseOrGoOn } from "./queues";
+import { Count, inUse, PauseOrResume, QueueName } from "./queues";
+import { Sentence } from "./sentence";
 import { act, go, me, now, picture, points, search, soon } from "./state";
 import type { Need, Picture, State } from "./types";
 
@@ -36,7 +37,7 @@ export function Overview() {
     <>
       <Needs seen={seen} />
       <Numbers seen={seen} />
-      <Card title="Executed a second" side={<span class="soft">{rate() + outlook()}</span>}>
+      <Card title="Tasks per second" side={<span class="soft">{rate() + outlook()}</span>}>
         <Chart points={points.value} />
       </Card>
       <div class="columns">
@@ -59,22 +60,25 @@ function outlook(): string {
   const first = end && points.value.find((point) => point[0] > end[0] - PACE_MS);
   if (!first || end[0] - first[0] < PACE_MS_MIN || end[2] < MANY) return "";
   const fewerEachMs = (first[2] - end[2]) / (end[0] - first[0]);
-  if (fewerEachMs > 0) return ` · what waits is gone in ${span(end[2] / fewerEachMs)}`;
-  return fewerEachMs < 0 ? ` · each minute ${number(Math.round(-60_000 * fewerEachMs))} more wait` : "";
+  if (fewerEachMs > 0) return ` · backlog clears in about ${span(end[2] / fewerEachMs)}`;
+  const moreEachMinute = Math.round(-60_000 * fewerEachMs);
+  return moreEachMinute > 0 ? ` · backlog grows by ${number(moreEachMinute)} per minute` : "";
 }
 
 function Numbers({ seen }: { seen: Picture }) {
+  const waitingFor = (["paused", "blocked"] as const).flatMap((why) => (seen[why] ? [`${number(seen[why])} ${why}`] : [])).join(", ");
   return (
     <section class="numbers">
       {SHOWN.map((state) => {
         const count = seen.tasks[state];
         return (
-          <a key={state} href={`#/${search(`state:${state}`)}`} class={count ? state : "none"}>
-            <b>{count === undefined ? "–" : number(count)}</b>
+          <a key={state} href={`#/${search(write({ state }))}`} class={count ? state : "none"}>
+            <b>{countOf(seen, state)}</b>
             <span>
               <Shape of={state} />
-              {WORDS[state]}
+              {wordFor(state, count ?? 0)}
             </span>
+            {state === "waiting" && waitingFor && <small>incl. {waitingFor}</small>}
           </a>
         );
       })}
@@ -89,7 +93,7 @@ function Needs({ seen }: { seen: Picture }) {
       {count === 0 && seen.error ? (
         <h1>
           <Shape of="suspect" />
-          Nobody knows what needs you
+          The cluster's status is unknown
         </h1>
       ) : count ? (
         <h1>{count === 1 ? "One thing needs you" : `${count} things need you`}</h1>
@@ -102,7 +106,7 @@ function Needs({ seen }: { seen: Picture }) {
       {count > 0 && <NeedList needs={seen.needs} seen={seen} />}
       {seen.aside.length > 0 && (
         <details>
-          <summary>{number(seen.aside.length)} put aside</summary>
+          <summary>{number(seen.aside.length)} snoozed</summary>
           <NeedList needs={seen.aside} seen={seen} isAside />
         </details>
       )}
@@ -118,8 +122,10 @@ function NeedList({ needs, seen, isAside = false }: { needs: Need[]; seen: Pictu
         <li key={need.kind + need.title} class={need.kind}>
           <Shape of={SHAPE[need.kind]} />
           <div>
-            <strong>{need.title}</strong>
-            <span class="soft">{need.detail}</span>
+            <strong title={need.title}>{need.title}</strong>
+            <span class="soft">
+              <Sentence text={need.detail} />
+            </span>
             {need.kind === "cause" && <NoteOn cause={need.search} notes={notes} />}
           </div>
           <span class="since">{since(need, seen)}</span>
@@ -136,14 +142,13 @@ function NeedList({ needs, seen, isAside = false }: { needs: Need[]; seen: Pictu
 function PutAside({ need, isAside }: { need: Need; isAside: boolean }) {
   const { kind, title, search } = need;
   const body = { kind, title, search, aside: !isAside };
-  const said = isAside ? "It is back in the list" : "Put aside until it becomes more, or comes again";
+  const said = isAside ? "It is back in the list" : "Snoozed until it gets worse or happens again";
   return (
     <Act
-      kind="quiet"
-      hint={isAside ? "Back into the list" : "Puts it aside for everybody, until it becomes more or comes again"}
+      hint={isAside ? "Shows it in the list again" : "Hides it for everybody, until it gets worse or happens again"}
       onClick={() => act("v1/needs", said, body)}
     >
-      {isAside ? "Take back" : "Not now"}
+      {isAside ? "Unsnooze" : "Snooze"}
     </Act>
   );
 }
@@ -154,7 +159,7 @@ function since(need: Need, seen: Picture): string {
   return fromNow(typeof need.since === "number" ? seen.at_ms - need.since : need.since);
 }
 
-function Go({ to, kind = "", children = "Look" }: { to: string; kind?: string; children?: string }) {
+function Go({ to, kind = "", children = "View" }: { to: string; kind?: string; children?: string }) {
   return (
     <button type="button" class={`act ${kind}`} onClick={() => go(to)}>
       {children}
@@ -172,7 +177,11 @@ function help(need: Need) {
       return (
         <>
           <Go to={search(line)} />
-          {need.search && <RetryAll line={line} title={need.title.replace(/^.*?: /, "")} />}
+          {need.search ? (
+            <RetryAll line={line} title={need.title.replace(/^.*?: /, "")} />
+          ) : (
+            need.count === picture.value?.tasks.dead && <RetryAll line={line} title="All dead letters" />
+          )}
         </>
       );
     }
@@ -184,8 +193,8 @@ function help(need: Need) {
       return <Go to={search(write({ state: "waiting", queue: need.search }))} />;
     case "queue":
       return (
-        <Act onClick={() => act(`v1/queues/${part(need.search)}/resume`, `Queue ${need.search} goes on`)}>
-          Let it go on
+        <Act onClick={() => act(`v1/queues/${part(need.search)}/resume`, `Queue ${need.search} is resumed`)}>
+          Resume
         </Act>
       );
     case "partition":
@@ -194,9 +203,9 @@ function help(need: Need) {
           kind="danger"
           not={me.value?.is_admin ? null : "Only an admin may accept that tasks are lost."}
           onClick={() =>
-            soon(`Partition ${need.search} goes on without its deleted tasks`, async () => {
+            soon(`Partition ${need.search} will continue without its deleted tasks`, async () => {
               await post("v1/partitions/skip", { partition: Number(need.search) });
-              return `Partition ${need.search} goes on`;
+              return `Partition ${need.search} continues`;
             })
           }
         >
@@ -216,17 +225,19 @@ function Queues({ seen }: { seen: Picture }) {
           {inUse(seen.queues).map((one) => (
             <tr key={one.queue}>
               <td>
-                <a href={`#/${search(write({ queue: one.queue }))}`}>{one.queue}</a>
+                <QueueName queue={one} />
               </td>
               <td class={`right ${one.waiting ? "" : "soft"}`}>
-                {number(one.waiting)} waiting
+                <Count queue={one} state="waiting" /> waiting
                 {one.oldest_ms_ago !== null && one.oldest_ms_ago > WAIT_MS && (
-                  <span class="soft"> for {span(one.oldest_ms_ago)}</span>
+                  <span class="soft">, oldest {span(one.oldest_ms_ago)}</span>
                 )}
               </td>
-              <td class={`right ${one.running ? "" : "soft"}`}>{number(one.running)} running</td>
+              <td class={`right ${one.running ? "" : "soft"}`}>
+                <Count queue={one} state="running" /> running
+              </td>
               <td class="right">
-                <PauseOrGoOn queue={one} />
+                <PauseOrResume queue={one} />
               </td>
             </tr>
           ))}
@@ -237,9 +248,9 @@ function Queues({ seen }: { seen: Picture }) {
 }
 
 function Machines({ seen }: { seen: Picture }) {
-  const down = seen.unreachable.map((name) => ({ node: name, role: "down", running: 0 }));
+  const down = seen.unreachable.map((name) => ({ node: name, role: seen.faults?.[name] ? "failing" : "unreachable", isDown: true, running: 0 }));
   return (
-    <Card title="Nodes" side={<a href="#/nodes">All about them</a>}>
+    <Card title="Nodes" side={<a href="#/nodes">View all</a>}>
       <table>
         <tbody>
           {[...seen.nodes, ...down]
@@ -247,10 +258,10 @@ function Machines({ seen }: { seen: Picture }) {
             .map((one) => (
               <tr key={one.node}>
                 <td>{one.node}</td>
-                <td class={one.role === "down" ? "bad" : "soft"}>
-                  {DOES[one.role] ?? "follows"}
+                <td class={"isDown" in one ? "bad" : "soft"}>
+                  {one.role}
                 </td>
-                <td class="right">{one.role === "down" ? "" : `${number(one.running)} running`}</td>
+                <td class="right">{"isDown" in one ? "" : `${number(one.running)} running`}</td>
               </tr>
             ))}
         </tbody>

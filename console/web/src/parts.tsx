@@ -3,11 +3,8 @@ import { type ComponentChildren, Fragment, type JSX } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { Exact } from "./api";
 import { fromNow, fullTime, shortId, time } from "./format";
-import { cannotAct, tell } from "./state";
-import type { State } from "./types";
-
-// What a node does, by its role. All others follow the leader.
-export const DOES: Record<string, string> = { leader: "leads", observer: "observes", down: "does not answer" };
+import { cannotAct, picture, tell } from "./state";
+import type { Gathered, ShownState, State } from "./types";
 
 // A shape and a word for each state: nobody must tell them apart by colour alone.
 const SHAPES: Record<string, JSX.Element> = {
@@ -24,33 +21,46 @@ const SHAPES: Record<string, JSX.Element> = {
   person: <path d="M8 2.8a2.6 2.6 0 1 0 0 5.2 2.6 2.6 0 0 0 0-5.2M3 13.4c.4-2.4 2.4-3.8 5-3.8s4.6 1.4 5 3.8" />,
   queue: <path d="M2.5 4.5h11M2.5 8h11M2.5 11.5h6" />,
   paused: <path d="M6 3.5v9M10 3.5v9" />,
+  blocked: <path d="M4 7.4h8V13H4zM5.6 7.4V5.4a2.4 2.4 0 0 1 4.8 0v2" />,
   note: <path d="M8 2.8 14 13H2zM8 6.6v3M8 11.2h.01" />,
   search: <path d="M7 2.8a4.2 4.2 0 1 0 0 8.4 4.2 4.2 0 0 0 0-8.4M10.2 10.2l3.2 3.2" />,
 };
 
-export const WORDS: Record<State, string> = {
+export const WORDS: Record<ShownState, string> = {
   waiting: "waiting",
   delayed: "delayed",
+  paused: "paused",
+  blocked: "blocked",
   running: "running",
+  retrying: "retrying",
   suspect: "in doubt",
   executed: "executed",
-  dead: "gave up",
+  dead: "dead letter",
   cancelled: "cancelled",
 };
+
+/** The word that follows a number of tasks. */
+export function wordFor(state: ShownState, count: number): string {
+  return state === "dead" && count !== 1 ? "dead letters" : (WORDS[state] ?? state);
+}
+
+export function shownState({ state, state_name }: { state: State; state_name?: string }): ShownState {
+  return state_name === "paused" || state_name === "blocked" || state_name === "retrying" ? state_name : state;
+}
 
 export function Shape({ of }: { of: string }) {
   return (
     <svg class={`shape ${of}`} viewBox="0 0 16 16" aria-hidden="true">
-      {SHAPES[of]}
+      {SHAPES[of === "retrying" ? "again" : of]}
     </svg>
   );
 }
 
-export function StateOf({ state }: { state: State }) {
+export function StateOf({ state }: { state: ShownState }) {
   return (
     <span class={`state ${state}`}>
       <Shape of={state} />
-      {WORDS[state]}
+      {WORDS[state] ?? state}
     </span>
   );
 }
@@ -63,18 +73,19 @@ export function At({ at }: { at: string | null }) {
   return at ? <time title={fullTime(at)}>{time(at)}</time> : <span class="faint">–</span>;
 }
 
+/** The id of a task, as a link to it. */
 export function Id({ id }: { id: string }) {
   return (
-    <span class="mono" title={id}>
+    <a class="mono link" href={`#/task/${id}`} title={id} onClick={(event) => event.stopPropagation()}>
       {shortId(id)}
-    </span>
+    </a>
   );
 }
 
 interface ActProps {
   onClick: () => void;
   children: ComponentChildren;
-  kind?: "main" | "danger" | "quiet";
+  kind?: "main" | "danger";
   not?: string | false | null; // why it cannot be done now
   hint?: string;
   k?: string; // the key that does the same
@@ -101,7 +112,7 @@ export function Act({ onClick, children, kind, not, hint, k }: ActProps) {
   );
 }
 
-export function Copy({ text, what = "Copy" }: { text: string; what?: string }) {
+export function Copy({ text, what = "Copy", kind = "small" }: { text: string; what?: string; kind?: string }) {
   const [done, setDone] = useState(false);
   const copy = async () => {
     await navigator.clipboard.writeText(text);
@@ -109,7 +120,7 @@ export function Copy({ text, what = "Copy" }: { text: string; what?: string }) {
     setTimeout(() => setDone(false), 1200);
   };
   return (
-    <button type="button" class="act quiet" onClick={copy}>
+    <button type="button" class={`act ${kind}`} onClick={copy}>
       {done ? "Copied" : what}
     </button>
   );
@@ -211,33 +222,26 @@ export function Trouble({ text }: { text: string }) {
   ) : null;
 }
 
-interface TableProps {
-  columns: Record<string, string>; // the class of each, by its name
-  hasActs?: boolean; // whether one more column has buttons
-  children: ComponentChildren;
+/** Says that the part of some nodes is missing in an answer, and why. */
+export function Missing({ of, what }: { of: Gathered | null; what: string }) {
+  if (!of?.unreachable.length) return null;
+  const said = of.unreachable.map((name) => {
+    if (of.faults?.[name]) return `${name} failed: ${of.faults[name].replace(/\.$/, "")}.`;
+    const isUp = picture.value?.nodes.some((one) => one.node === name);
+    return isUp ? `${name} is up, but the request to it failed.` : `${name} did not answer.`;
+  });
+  return <Trouble text={`${said.join(" ")} ${what} may be missing.`} />;
 }
 
-export function Table({ columns, hasActs, children }: TableProps) {
+/** What few people need. It is closed at first. */
+export function Details({ of, kind = "", children }: { of: string; kind?: string; children: ComponentChildren }) {
   return (
-    <div class="card">
-      <table class="rows">
-        <thead>
-          <tr>
-            {Object.entries(columns).map(([name, kind]) => (
-              <th key={name} class={kind}>
-                {name}
-              </th>
-            ))}
-            {hasActs && (
-              <th>
-                <span class="unseen">What you can do</span>
-              </th>
-            )}
-          </tr>
-        </thead>
-        <tbody>{children}</tbody>
-      </table>
-    </div>
+    <details class={`details ${kind}`}>
+      <summary>
+        Details <span class="soft">{of}</span>
+      </summary>
+      {children}
+    </details>
   );
 }
 
@@ -294,6 +298,7 @@ export function useKeys(keys: Record<string, () => void>): void {
     const press = (event: KeyboardEvent) => {
       const does = latest.current[event.key];
       if (!does || isTyping(event) || event.defaultPrevented) return;
+      if (event.key === "Enter" && (event.target as HTMLElement).matches("a, button, summary")) return;
       event.preventDefault();
       does();
     };

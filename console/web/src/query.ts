@@ -5,6 +5,9 @@ import { STATES } from "./types";
 
 const WORDS: Record<string, string> = {
   doubt: "suspect",
+  "in doubt": "suspect",
+  "dead letter": "dead",
+  "dead letters": "dead",
   failed: "dead",
   done: "executed",
 };
@@ -24,25 +27,33 @@ export function parse(line: string): Words {
     const value = quoted?.replace(/\\(.)/g, "$1") ?? plain ?? "";
     if (!name) bare.push(value);
     else if (name === "key" || NAMES.includes(name as (typeof NAMES)[number])) found[name as keyof Words] = value;
-    else if (name.length > 1) throw new Unclear(`“${name}:” is unknown. There are ${NAMES.join(", ")} and key.`);
+    else if (name.length > 1) throw new Unclear(`There is no filter “${name}:”. Use ${NAMES.join(", ")} or key.`);
     else bare.push(`${name}:${value}`);
   }
   if (bare.length) found.error = [found.error, ...bare].filter(Boolean).join(" ");
   return found;
 }
 
+const WRITTEN: Record<string, string> = { suspect: "in-doubt", dead: "dead-letter" };
+
 export function write(words: Words): string {
-  return Object.entries(words)
+  return Object.entries(words.state ? { ...words, state: WRITTEN[words.state] ?? words.state } : words)
     .filter(([, value]) => value)
     .map(([name, value]) => `${name}:${/[\s"]/.test(value) ? JSON.stringify(value) : value}`)
     .join(" ");
 }
 
+/** The state as the API calls it. People may also type its name on the screen: `state:in-doubt`. */
+export function stateOf({ state }: Words): string | undefined {
+  const typed = state?.toLowerCase().replace(/[-_]/g, " ");
+  return typed && (WORDS[typed] ?? typed);
+}
+
 /** The parameters of `GET /v1/tasks`. */
 export function params(words: Words): Record<string, string> {
-  const state = words.state && (WORDS[words.state] ?? words.state);
-  if (state && !STATES.includes(state as (typeof STATES)[number])) {
-    throw new Unclear(`state: must be one of ${STATES.join(", ")}`);
+  const state = stateOf(words);
+  if (state && ![...STATES, "blocked"].includes(state)) {
+    throw new Unclear("state: must be waiting, delayed, blocked, running, in-doubt, executed, dead-letter or cancelled");
   }
   const asked: Record<string, string> = {};
   for (const name of ["handler", "queue", "error", "cause"] as const) if (words[name]) asked[name] = words[name];
@@ -60,7 +71,7 @@ function moment(text: string, name: string): string {
 /** The same search in a terminal. */
 export function command(line: string): string {
   const words = parse(line);
-  const state = words.state && (WORDS[words.state] ?? words.state);
+  const state = stateOf(words);
   const options = Object.entries({ ...words, state }).flatMap(([name, value]) => (value ? [`--${name} ${quoted(value)}`] : []));
   return ["oncekeeper task list", ...options].join(" ");
 }

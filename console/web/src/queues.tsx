@@ -1,12 +1,21 @@
 import { useState } from "preact/hooks";
 import { get, part } from "./api";
-import { megabytes, number, span } from "./format";
-import { Act, filled, Table, Trouble, useAsked } from "./parts";
+import { megabytes, number, span, tasks } from "./format";
+import { Act, filled, Trouble, useAsked } from "./parts";
 import { write } from "./query";
 import { act, picture, search } from "./state";
+import { type Column, Table } from "./table";
 import type { Handler, Limits, Queue } from "./types";
 
 const AGAIN_MS = 5000;
+const COLUMNS: Column<Queue>[] = [
+  { name: "Queue", by: (one) => one.queue },
+  { name: "Waiting", kind: "right", by: (one) => one.waiting },
+  { name: "Delayed", kind: "right", by: (one) => one.delayed },
+  { name: "Running", kind: "right", by: (one) => one.running },
+  { name: "Oldest", kind: "right", hint: "How long the oldest task has been waiting", by: (one) => one.oldest_ms_ago },
+  { name: "Limits", hint: "For the whole cluster" },
+];
 
 export function Queues() {
   const seen = picture.value;
@@ -15,10 +24,8 @@ export function Queues() {
     <>
       <section>
         <h1>Queues</h1>
-        <Table columns={{ Queue: "", Waiting: "right", Running: "right", "Limits of the whole cluster": "" }} hasActs>
-          {inUse(seen.queues).map((one) => (
-            <Row key={one.queue} queue={one} />
-          ))}
+        <Table columns={COLUMNS} rows={inUse(seen.queues)} hasActs>
+          {(one) => <Row key={one.queue} queue={one} />}
         </Table>
       </section>
       <Handlers />
@@ -28,17 +35,37 @@ export function Queues() {
 
 /** Leaves out `default` where no handler uses it. */
 export function inUse(queues: Queue[]): Queue[] {
-  return queues.filter((one) => one.handlers.length || one.paused || one.waiting || one.running);
+  return queues.filter((one) => one.handlers.length || one.paused || one.waiting || one.delayed || one.running);
 }
 
-export function PauseOrGoOn({ queue }: { queue: Queue }) {
+export function QueueName({ queue }: { queue: Queue }) {
+  return (
+    <>
+      <a href={`#/${search(write({ queue: queue.queue }))}`}>{queue.queue}</a>
+      {queue.paused && <span class="tag doubt">paused</span>}
+    </>
+  );
+}
+
+/** A number of tasks, as a link to their list. */
+export function Count({ queue, state }: { queue: Queue; state: "waiting" | "delayed" | "running" }) {
+  const count = queue[state];
+  const more = picture.value?.queues_more && state !== "running" ? "+" : "";
+  if (!count) return <>{count === 0 ? `0${more}` : "–"}</>;
+  return (
+    <a class="link" href={`#/${search(write({ state, queue: queue.queue }))}`}>
+      {number(count) + more}
+    </a>
+  );
+}
+
+export function PauseOrResume({ queue }: { queue: Queue }) {
   const path = `v1/queues/${part(queue.queue)}`;
   return queue.paused ? (
-    <Act onClick={() => act(`${path}/resume`, `Queue ${queue.queue} goes on`)}>Let it go on</Act>
+    <Act onClick={() => act(`${path}/resume`, `Queue ${queue.queue} is resumed`)}>Resume</Act>
   ) : (
     <Act
-      kind="quiet"
-      hint="Nothing more of it starts; what runs goes on"
+      hint="No more tasks of this queue start. Running tasks continue."
       onClick={() => act(`${path}/pause`, `Queue ${queue.queue} is paused`)}
     >
       Pause
@@ -53,27 +80,31 @@ function Row({ queue }: { queue: Queue }) {
     <>
       <tr>
         <td>
-          <a href={`#/${search(write({ queue: queue.queue }))}`}>{queue.queue}</a>
+          <QueueName queue={queue} />
         </td>
         <td class="right" data-name="waiting">
-          {number(queue.waiting)}
+          <Count queue={queue} state="waiting" />
+        </td>
+        <td class="right" data-name="delayed">
+          <Count queue={queue} state="delayed" />
         </td>
         <td class="right" data-name="running">
-          {number(queue.running)}
+          <Count queue={queue} state="running" />
         </td>
-        <td data-name="limits">
-          {inWords(limits)} {limits.set_by && <span class="soft">· by {limits.set_by}</span>}
+        <td class="right soft" data-name="oldest">
+          {queue.oldest_ms_ago !== null && span(queue.oldest_ms_ago)}
         </td>
+        <td data-name="limits">{inWords(limits)}</td>
         <td class="right acts">
-          <Act kind="quiet" onClick={() => setOpen(!isOpen)}>
-            Limits…
+          <Act onClick={() => setOpen(!isOpen)}>
+            Edit limits…
           </Act>
-          <PauseOrGoOn queue={queue} />
+          <PauseOrResume queue={queue} />
         </td>
       </tr>
       {isOpen && (
         <tr>
-          <td colSpan={5}>
+          <td colSpan={COLUMNS.length + 1}>
             <Edit queue={queue.queue} limits={limits} close={() => setOpen(false)} />
           </td>
         </tr>
@@ -84,12 +115,18 @@ function Row({ queue }: { queue: Queue }) {
 
 function inWords(limits: Limits) {
   const said = [
-    limits.rate && `${limits.rate} start`,
-    limits.concurrency && `${number(limits.concurrency)} at once`,
+    limits.rate && `rate ${limits.rate}`,
+    limits.concurrency && `concurrency ${number(limits.concurrency)}`,
     limits.weight !== 1 && `weight ${limits.weight}`,
     limits.reserved > 0 && `${limits.reserved} reserved`,
   ].filter(Boolean);
-  return said.length ? said.join(", ") : <span class="soft">none</span>;
+  const by = limits.set_by === "the application" ? "set in code" : limits.set_by && `set by ${limits.set_by}`;
+  if (!said.length) return <span class="soft">none{limits.set_by !== "the application" && by && ` · ${by}`}</span>;
+  return (
+    <>
+      {said.join(", ")} {by && <span class="soft">· {by}</span>}
+    </>
+  );
 }
 
 function Edit({ queue, limits, close }: { queue: string; limits: Limits; close: () => void }) {
@@ -102,47 +139,57 @@ function Edit({ queue, limits, close }: { queue: string; limits: Limits; close: 
       weight: Number(given.weight),
       reserved: Number(given.reserved),
     };
-    if (await act(path, `The limits of ${queue} are changed`, body)) close();
+    if (await act(path, `The limits of ${queue} are saved`, body)) close();
   };
   return (
     <form class="limits" onSubmit={save}>
       <label>
-        Starts, such as 10/s or 5/30s
-        <input name="rate" type="text" value={limits.rate ?? ""} placeholder="no limit" />
+        Rate, such as 10/s or 5/30s
+        <input name="rate" type="text" defaultValue={limits.rate ?? ""} placeholder="no limit" />
       </label>
       <label>
-        At once
-        <input name="concurrency" type="number" min="1" value={limits.concurrency ?? ""} placeholder="no limit" />
+        Concurrency
+        <input name="concurrency" type="number" min="1" defaultValue={limits.concurrency ?? ""} placeholder="no limit" />
       </label>
       <label title="A queue of weight 2 gets twice the time of one with weight 1">
         Weight
-        <input name="weight" type="number" min="1" value={limits.weight} />
+        <input name="weight" type="number" min="1" defaultValue={limits.weight} />
       </label>
-      <label title="Places that are kept free for this queue">
-        Reserved
-        <input name="reserved" type="number" min="0" value={limits.reserved} />
+      <label title="Worker slots of each node that long tasks of other queues may not use">
+        Reserved slots
+        <input name="reserved" type="number" min="0" defaultValue={limits.reserved} />
       </label>
       <button type="submit" class="act main">
         Save
       </button>
       <Act
-        kind="quiet"
         onClick={async () => {
-          if (await act(path, "The application's limits hold again", { as_declared: true })) close();
+          if (await act(path, "The limits in the code apply again", { as_declared: true })) close();
         }}
       >
-        As in code
+        Reset to code
       </Act>
     </form>
   );
 }
 
 const DOUBT: Record<Handler["on_doubt"], string> = {
-  hold: "asks a person",
-  check: "asks its check",
+  hold: "a person decides",
+  check: "its check decides",
   rerun: "runs again",
   skip: "counts as executed",
 };
+
+const HANDLER_COLUMNS: Column<Handler>[] = [
+  { name: "Handler", by: (one) => one.name },
+  { name: "Queue", by: (one) => one.queue },
+  { name: "If in doubt", by: (one) => DOUBT[one.on_doubt] },
+  { name: "Retries", kind: "right", by: (one) => one.retries },
+  { name: "Time limit", kind: "right", by: (one) => one.ttr_ms || Number.MAX_SAFE_INTEGER },
+  { name: "Average duration", kind: "right", by: (one) => (one.measured.tasks ? one.measured.mean_ms : null) },
+  { name: "Memory per task", kind: "right", by: (one) => one.measured.memory_bytes },
+  { name: "Treated as", hint: "A handler is long if its tasks take over 100 ms on average", by: (one) => one.measured.length },
+];
 
 function Handlers() {
   const asked = useAsked(() => get<{ handlers: Handler[] }>("v1/handlers"), "handlers", AGAIN_MS);
@@ -150,46 +197,35 @@ function Handlers() {
     <section>
       <h1>Handlers</h1>
       <Trouble text={asked.error} />
-      <Table
-        columns={{
-          Handler: "",
-          Queue: "",
-          "If a task is in doubt": "",
-          Retries: "right",
-          "May run for": "right",
-          "Runs for, on average": "right",
-          "Memory of a task": "right",
-          "Its tasks are": "",
-        }}
-      >
-        {asked.value?.handlers.map((one) => (
+      <Table columns={HANDLER_COLUMNS} rows={asked.value?.handlers ?? []}>
+        {(one) => (
           <tr key={one.name}>
             <td>
               <a href={`#/${search(write({ handler: one.name }))}`}>{one.name}</a>
             </td>
             <td class="soft">{one.queue}</td>
-            <td data-name="in doubt">{DOUBT[one.on_doubt]}</td>
+            <td data-name="if in doubt:">{DOUBT[one.on_doubt]}</td>
             <td class="right" data-name="retries">
               {one.retries}
             </td>
-            <td class="right" data-name="at most">
-              {span(one.ttr_ms)}
+            <td class="right" data-name="time limit">
+              {one.ttr_ms ? span(one.ttr_ms) : "none"}
             </td>
-            <td class="right" data-name="on average" title={`${number(one.measured.tasks)} tasks of one node`}>
+            <td class="right" data-name="average" title={`Of ${tasks(one.measured.tasks)} on one node`}>
               {one.measured.tasks ? span(one.measured.mean_ms) : <span class="faint">–</span>}
             </td>
-            <td class="right" data-name="memory" title="the most that was measured on one node">
+            <td class="right" data-name="memory" title="The most that was measured on one node">
               {one.measured.memory_bytes == null ? (
                 <span class="faint">–</span>
               ) : (
                 megabytes(one.measured.memory_bytes)
               )}
             </td>
-            <td class="soft" title={one.measured.why}>
-              {one.measured.length || "not known yet"}
+            <td class="soft" data-name="treated as" title={one.measured.why}>
+              {one.measured.length || <span class="faint">–</span>}
             </td>
           </tr>
-        ))}
+        )}
       </Table>
     </section>
   );

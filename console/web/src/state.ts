@@ -16,8 +16,8 @@ export const connected = signal(false);
 export const now = signal(Date.now());
 /** Why nothing can be changed now, for all buttons that would. */
 export const cannotAct = computed(() => {
-  if (!me.value?.may_act) return "You may look, and not act.";
-  return picture.value?.fresh === false ? "There is no quorum: nothing can be changed until it is back." : "";
+  if (!me.value?.may_act) return "You have read-only access.";
+  return picture.value?.fresh === false ? "There is no quorum, so nothing can be changed until it is back." : "";
 });
 
 const POINTS_MAX = 600;

@@ -1,6 +1,6 @@
 import { useRef, useState } from "preact/hooks";
 import { get, part, postText } from "./api";
-import { Act, json, Trouble, useAsked } from "./parts";
+import { Act, Id, json, Trouble, useAsked } from "./parts";
 import { go, place, reason, tell } from "./state";
 import type { Handler, Task } from "./types";
 
@@ -22,7 +22,7 @@ function Form({ like }: { like: Task | null }) {
     try {
       JSON.parse(text);
     } catch (wrong) {
-      setError(`The body is no JSON: ${reason(wrong)}`);
+      setError(`The arguments are not valid JSON: ${reason(wrong)}`);
       return;
     }
     const queue = like?.queue && like.handler === handler ? `,"queue":${JSON.stringify(like.queue)}` : "";
@@ -32,7 +32,7 @@ function Form({ like }: { like: Task | null }) {
         "v1/tasks",
         `{"handler":${JSON.stringify(handler)}${queue},"body":${text}}`,
       );
-      tell("The task is submitted");
+      tell("The task was submitted");
       go(`task/${answer.ids[0]}`);
     } catch (refusal) {
       setError(reason(refusal));
@@ -41,7 +41,7 @@ function Form({ like }: { like: Task | null }) {
   return (
     <section class="card form">
       <header>
-        <h1>{like ? `Submit task ${like.id} again` : "Submit a task"}</h1>
+        <h1>{like ? <>Submit task <Id id={like.id} /> again</> : "Submit a task"}</h1>
       </header>
       <label>
         Handler
@@ -55,7 +55,7 @@ function Form({ like }: { like: Task | null }) {
         </select>
       </label>
       <label>
-        Body: its arguments by name, as JSON
+        Arguments, as a JSON object
         <textarea ref={body} class="mono" rows={12} spellcheck={false}>
           {like ? json(like.body ?? {}) : "{\n  \n}"}
         </textarea>

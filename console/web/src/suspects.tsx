@@ -2,12 +2,13 @@
 import { signal } from "@preact/signals";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, post } from "./api";
-import { number, span, tasks } from "./format";
+import { number, shortId, span, tasks } from "./format";
 import { TaskLogs } from "./logs";
-import { Act, Id, json, Shape, Trouble, useAsked, useKeys } from "./parts";
+import { Act, Id, json, Missing, Shape, Trouble, useAsked, useKeys } from "./parts";
 import { me, place, reason, soon, tell } from "./state";
-import { Body, getTask, Story } from "./task";
+import { Body, getTask } from "./task";
 import type { Suspect, Task } from "./types";
+import { ShortAnswer, Story } from "./why";
 
 const AGAIN_MS = 2000;
 const PAGE = 500;
@@ -24,14 +25,6 @@ interface Page {
 const ruled = signal<Set<string>>(new Set());
 const nameOf = (one: Suspect) => `${one.id}@${one.fence}`;
 
-const LOST: Record<string, string> = {
-  replaced: "was started anew",
-  lapsed: "lost its contact",
-  left: "was stopped",
-  doubt: "lost its worker process",
-};
-const lost = (one: Suspect) => `${one.node} ${LOST[one.why] ?? one.why}`;
-
 export function Suspects() {
   const asked = useAsked(() => get<Page>("v1/suspects", { limit: PAGE }), "suspects", AGAIN_MS);
   const [chosen, choose] = useState<string[]>([]);
@@ -40,7 +33,9 @@ export function Suspects() {
   const held = open.filter((one) => one.held);
   const asking = open.filter((one) => !one.held);
   const named = place.value.query.get("id");
-  const first = held.find((one) => one.id === named) ?? held[0];
+  // A person who came to decide on one task must not find another one in its place.
+  const isAbsent = named && !held.some((one) => one.id === named) && ![...ruled.value].some((name) => name.startsWith(`${named}@`));
+  const first = isAbsent ? undefined : (held.find((one) => one.id === named) ?? held[0]);
   const picked = held.filter((one) => chosen.includes(nameOf(one)));
   const on = picked.length ? picked : first ? [first] : [];
 
@@ -51,33 +46,41 @@ export function Suspects() {
   };
   useKeys({ j: () => step(1), k: () => step(-1) });
   if (!page) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
-  if (!open.length) {
+  const unlisted = page.next ? page.held - page.suspects.filter((one) => one.held).length : 0;
+  const count = held.length + unlisted;
+  if (!open.length && !page.next) {
     return (
       <section class="calm">
         <h1>
           <Shape of="executed" />
           No task is in doubt
         </h1>
-        <p>A task comes here if its worker or node died while it ran, and only a person can tell whether it took effect.</p>
+        <p>A task is in doubt if nobody knows whether it took effect: its worker or node died, or its handler raised InDoubt.</p>
       </section>
     );
   }
   return (
     <>
       <Trouble text={asked.error} />
-      <h1>{held.length ? `${tasks(held.length)} wait${held.length === 1 ? "s" : ""} for your word` : "Nothing waits for you"}</h1>
+      <h1>{count ? `${tasks(count)} in doubt need${count === 1 ? "s" : ""} your decision` : "No task needs your decision"}</h1>
+      {unlisted > 0 && <p class="soft">{number(unlisted)} of them are not listed yet. They appear when you have decided on these.</p>}
+      {isAbsent && !on.length && (
+        <p>
+          Task <Id id={named} /> is not in this list. Its page tells its present state.
+        </p>
+      )}
       <div class="inbox">
         <div class="card list">
           {groups(held).map(([name, members]) => (
             <section key={name}>
               <header>
                 <div>
-                  <strong>{members[0]?.handler ?? "Its message is gone"}</strong>
-                  <span class="soft">{members[0] && lost(members[0])}</span>
+                  <strong>{members[0]?.handler ?? "Unknown handler"}</strong>
+                  <span class="soft">{members[0]?.doubt ?? `on node ${members[0]?.node}`}</span>
                 </div>
                 {members.length > 1 && (
-                  <button type="button" class="act quiet" onClick={() => choose(members.map(nameOf))}>
-                    All {number(members.length)}
+                  <button type="button" class="act small" onClick={() => choose(members.map(nameOf))}>
+                    Select all {number(members.length)}
                   </button>
                 )}
               </header>
@@ -104,8 +107,8 @@ export function Suspects() {
             <section>
               <header>
                 <div>
-                  <strong>{number(asking.length)} being looked into</strong>
-                  <span class="soft">Journals and checks are asked. You need not do anything.</span>
+                  <strong>{number(asking.length)} being resolved</strong>
+                  <span class="soft">Oncekeeper is trying to resolve these by itself.</span>
                 </div>
               </header>
             </section>
@@ -120,7 +123,7 @@ export function Suspects() {
 const BRIEF_CHARS = 60;
 const briefs = new Map<string, Promise<string>>();
 
-/** What people know a task by: the values of its body. Its id takes the place until they are there. */
+/** What people know a task by: its arguments. Its id takes the place until they are there. */
 function Brief({ id }: { id: string }) {
   const [text, setText] = useState("");
   useEffect(() => {
@@ -128,20 +131,20 @@ function Brief({ id }: { id: string }) {
     briefs.set(id, known);
     known.then(setText, () => briefs.delete(id));
   }, [id]);
-  return text ? <span class="brief">{text}</span> : <Id id={id} />;
+  return <span class="brief">{text || `Task ${shortId(id)}`}</span>;
 }
 
 function inShort({ body, body_left_out }: Task): string {
   if (body_left_out) return body_left_out.start.slice(0, BRIEF_CHARS);
   if (body === null || typeof body !== "object") return "";
-  const values = Object.values(body).map((value) => (typeof value === "string" ? value : json(value)));
-  return values.join(" · ").replace(/\s+/g, " ").slice(0, BRIEF_CHARS);
+  const values = Object.entries(body).map(([name, value]) => `${name}: ${typeof value === "string" ? value : json(value)}`);
+  return values.join(", ").replace(/\s+/g, " ").slice(0, BRIEF_CHARS);
 }
 
 function groups(held: Suspect[]): [string, Suspect[]][] {
   const found = new Map<string, Suspect[]>();
   for (const one of held) {
-    const name = `${one.handler} ${one.node} ${one.why}`;
+    const name = `${one.handler} ${one.doubt ?? one.node}`;
     found.set(name, [...(found.get(name) ?? []), one]);
   }
   return [...found];
@@ -152,7 +155,7 @@ function Ruling({ on }: { on: Suspect[] }) {
   const [isMissing, setMissing] = useState(false);
   const one = on[0] as Suspect;
   const claims = { ids: on.map((each) => each.id), fences: on.map((each) => each.fence) };
-  const asked = useAsked(() => getTask(one.id), one.id);
+  const asked = useAsked(() => getTask(one.id), one.id, AGAIN_MS);
 
   const rule = (verdict: "executed" | "not_executed") => {
     const why = box.current?.value.trim() ?? "";
@@ -189,7 +192,7 @@ function Ruling({ on }: { on: Suspect[] }) {
     setAsking(true);
     try {
       const { ruled } = await post<{ ruled: number }>("v1/suspects/check", claims);
-      tell(on.length > 1 ? `The check has decided ${number(ruled)} of ${tasks(on.length)}` : "The check has decided");
+      tell(on.length > 1 ? `The check has decided ${number(ruled)} of ${tasks(on.length)}` : ruled ? "The check has decided" : "The check still cannot tell");
     } catch (error) {
       tell(reason(error), "failed");
     }
@@ -202,23 +205,31 @@ function Ruling({ on }: { on: Suspect[] }) {
     <div class="card ruling">
       <header>
         <div>
-          <h2>{on.length > 1 ? `Did these ${number(on.length)} take effect?` : "Did it take effect?"}</h2>
+          <h2>{on.length > 1 ? `Did these ${tasks(on.length)} take effect?` : "Did this task take effect?"}</h2>
           <span class="soft">
-            {one.handler} · <a href={`#/task/${one.id}`}>{on.length > 1 ? "the first of them" : "the whole task"}</a>
+            {on.length > 1 ? "Shown below is the first, task" : "Task"} <Id id={one.id} /> {one.handler && `· ${one.handler}`}
           </span>
         </div>
       </header>
+      <Trouble text={asked.error} />
+      {asked.value && (
+        <>
+          <Missing of={asked.value} what="Evidence" />
+          <ShortAnswer task={asked.value} />
+          <Body task={asked.value} />
+        </>
+      )}
       <label>
         How do you know?
         <input
           ref={box}
           type="text"
           maxLength={1000}
-          placeholder={`It becomes a part of the task's story, with your name, ${me.value?.name}`}
+          placeholder={`Your reason is saved with the task, under the name ${me.value?.name}`}
           aria-invalid={isMissing}
           onInput={() => setMissing(false)}
         />
-        {isMissing && <span class="bad">Say how you know: somebody may ask later.</span>}
+        {isMissing && <span class="bad">Enter a reason first.</span>}
       </label>
       <div class="verdicts">
         <Act onClick={() => rule("executed")} k="e">
@@ -234,22 +245,15 @@ function Ruling({ on }: { on: Suspect[] }) {
       </div>
       {canCheck && (
         <p class="ask">
-          <Act kind="quiet" onClick={check} k="c" hint="If what it looks at is up again, it may know now">
+          <Act onClick={check} k="c" hint="Runs the handler's check. It may have an answer now.">
             <Shape of="search" />
-            {isAsking ? "The check is being asked" : "Ask the check again"}
+            {isAsking ? "Checking…" : "Check again"}
           </Act>
           <span class="soft">{one.reason}</span>
         </p>
       )}
-      <h3>Evidence</h3>
-      <Trouble text={asked.error} />
-      {asked.value && (
-        <>
-          <Story sentences={asked.value.story} />
-          <TaskLogs id={one.id} />
-          <Body task={asked.value} />
-        </>
-      )}
+      <TaskLogs id={one.id} />
+      {asked.value && <Story task={asked.value} />}
     </div>
   );
 }

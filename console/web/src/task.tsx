@@ -1,23 +1,17 @@
 import { useState } from "preact/hooks";
 import { get, part, post, Refusal } from "./api";
-import { between, fullTime, number, span, time } from "./format";
+import { Attempts } from "./attempts";
+import { number, span } from "./format";
 import { TaskLogs } from "./logs";
 import { NoteOn, useNotes } from "./notes";
-import { Act, At, Card, Copy, Empty, Fact, Json, StateOf, Trouble, useAsked, useKeys } from "./parts";
-import { act, go, reason, search, soon, tell } from "./state";
+import { Act, At, Card, Copy, Fact, Json, Missing, shownState, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
 import { write } from "./query";
+import { act, cannotAct, go, reason, search, soon, tell } from "./state";
 import type { Attempt, LeftOut, Task } from "./types";
+import { ShortAnswer, Story } from "./why";
 
 const AGAIN_MS = 2000;
 const VALUE_BYTES = 65_536;
-const ENDINGS: Record<Attempt["ending"], string> = {
-  done: "done",
-  retry: "failed, to be retried",
-  dead: "failed, gave up",
-  doubt: "in doubt",
-  released: "had not started",
-  lapsed: "done, told late",
-};
 
 const wholeTask = (id: string) => get<Task>(`v1/tasks/${part(id)}/why`);
 const finished = (task: Task) => task.attempts.find((one) => one.ending === "done" || one.ending === "lapsed");
@@ -36,134 +30,162 @@ export async function getTask(id: string): Promise<Task> {
 export function TaskPage({ id }: { id: string }) {
   const asked = useAsked(() => getTask(id), id, AGAIN_MS);
   const task = asked.value;
-  const notes = useNotes();
-  const after = (done: Promise<boolean>) => void done.then((isDone) => isDone && asked.again());
-  const retry = () => after(act(`v1/tasks/${id}/retry`, "It runs again"));
-  const cancel = () =>
-    soon("The task will be cancelled", async () => {
-      await post(`v1/tasks/${id}/cancel`);
-      asked.again();
-      return "The task is cancelled: it will never start";
-    });
-  const stop = () =>
-    soon("The task will be stopped", async () => {
-      await post(`v1/tasks/${id}/cancel`, { running: true });
-      asked.again();
-      return "The task is stopped, and will not run again";
-    });
-  const isRunning = task?.state === "running";
-  const cannotRetry = !task || ["dead", "cancelled"].includes(task.state) ? null : `It is ${task.state}, not ended.`;
-  const cannotCancel = !task || ["waiting", "delayed"].includes(task.state) ? null : `It is ${task.state}: too late to cancel.`;
-  useKeys({
-    r: () => task && !cannotRetry && retry(),
-    c: () => task && !cannotCancel && cancel(),
-  });
   if (!task) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
-  const last = task.attempts.at(-1);
+  const last = task.attempts.findLast((one) => one.ending !== "released");
   const result = finished(task);
   return (
     <article class="task">
       <header class="head">
-        <StateOf state={task.state} />
-        <h1>{task.handler ?? "A task whose message is gone"}</h1>
-        <div class="acts">
-          {task.state === "suspect" && (
-            <Act kind="main" onClick={() => go(`suspects?id=${task.id}`)}>
-              Decide
-            </Act>
-          )}
-          <Act
-            kind="quiet"
-            onClick={() => go(`submit?like=${task.id}`)}
-            not={task.body === null && !task.body_left_out ? "Its message is gone." : null}
-            hint="A new task with the same body, which you can change"
-          >
-            Submit again…
-          </Act>
-          <Act onClick={retry} not={cannotRetry} k="r">
-            Retry
-          </Act>
-          {isRunning ? (
-            <Act kind="danger" onClick={stop} hint="It ends as if its time to run were over">
-              Stop
-            </Act>
-          ) : (
-            <Act onClick={cancel} not={cannotCancel} k="c">
-              Cancel
-            </Act>
-          )}
-        </div>
+        <StateOf state={shownState(task)} />
+        <h1>{task.handler ?? "Unknown handler"}</h1>
+        <Actions task={task} again={asked.again} />
       </header>
-      <dl class="facts">
-        <Fact name="id">
-          <span class="mono">{task.id}</span> <Copy text={task.id} />
-        </Fact>
-        {task.key && <Fact name="key">{task.key}</Fact>}
-        {task.queue && (
-          <Fact name="queue">
-            <a href={`#/${search(write({ queue: task.queue }))}`}>{task.queue}</a>
-          </Fact>
-        )}
-        {task.submitted && (
-          <Fact name="submitted">
-            <At at={task.submitted} />
-          </Fact>
-        )}
-        {task.due && (
-          <Fact name="due">
-            <At at={task.due} />
-          </Fact>
-        )}
-        {task.ttr_ms ? <Fact name="may run for">{span(task.ttr_ms)}</Fact> : null}
-      </dl>
-      {task.progress && <Progress {...task.progress} />}
+      <Facts task={task} />
       <Trouble text={asked.error} />
-      {task.unreachable.length > 0 && (
-        <Trouble text={`${task.unreachable.join(", ")} did not answer: what happened there is missing here.`} />
-      )}
-      {last?.error && (
-        <section class="card failure">
-          <header>
-            <h2>{last.error}</h2>
-            <span class="acts">
-              {last.cause && (
-                <a class="act quiet" href={`#/${search(write({ cause: last.cause }))}`}>
-                  All that failed so
-                </a>
-              )}
-              <Copy text={last.trace ?? last.error} />
-            </span>
-          </header>
-          <NoteOn cause={last.cause} notes={notes} />
-          {last.trace && <pre>{last.trace}</pre>}
-        </section>
-      )}
-      <div class="columns story-and-values">
-        <Card title="What happened">
-          <Story sentences={task.story} />
-        </Card>
-        <div>
-          <Body task={task} />
-          {result && (
-            <Value
-              title="Result"
-              value={result.result}
-              leftOut={result.result_left_out}
-              load={async () => finished(await wholeTask(id))?.result}
-              key={`result of ${id}`}
-            />
-          )}
-        </div>
+      <Missing of={task} what="Attempts" />
+      <section class="card">
+        <ShortAnswer task={task} />
+        {task.progress && <Progress {...task.progress} />}
+      </section>
+      <div class="values">
+        <Body task={task} />
+        {result && (
+          <Value
+            title="Result"
+            value={result.result}
+            leftOut={result.result_left_out}
+            load={async () => finished(await wholeTask(id))?.result}
+            key={`result of ${id}`}
+          />
+        )}
       </div>
+      {last?.error && <Failure attempt={last} />}
       <TaskLogs id={task.id} key={task.id} />
-      <Attempts attempts={task.attempts} />
+      <Attempts task={task} />
+      <Story task={task} />
     </article>
+  );
+}
+
+/** What to say after a running task was stopped, by its new state. */
+const STOPPED: Record<string, string> = {
+  cancelled: "The task was stopped, and is cancelled",
+  suspect: "The task was stopped. It is in doubt, because it may have taken effect",
+  running: "The task will be stopped when the other tasks of its process have ended",
+};
+
+/** Has only the buttons that fit the task's state. */
+function Actions({ task, again }: { task: Task; again: () => void }) {
+  const path = `v1/tasks/${task.id}`;
+  const retry = () => void act(`${path}/retry`, "The task will run again").then(again);
+  const cancel = () =>
+    soon("The task will be cancelled", async () => {
+      await post(`${path}/cancel`);
+      again();
+      return "The task is cancelled";
+    });
+  const stop = () =>
+    soon("The task will be stopped", async () => {
+      const { state } = await post<Task>(`${path}/cancel`, { running: true });
+      again();
+      return STOPPED[state] ?? `The task's state is now: ${WORDS[state]}`;
+    });
+  const canRetry = ["dead", "cancelled"].includes(task.state);
+  const canCancel = ["waiting", "delayed"].includes(task.state);
+  useKeys({
+    r: () => canRetry && !cannotAct.value && retry(),
+    c: () => canCancel && !cannotAct.value && cancel(),
+  });
+  return (
+    <div class="acts">
+      {task.state === "suspect" && task.held && (
+        <Act kind="main" onClick={() => go(`suspects?id=${task.id}`)}>
+          Decide
+        </Act>
+      )}
+      {canRetry && (
+        <Act kind="main" onClick={retry} k="r">
+          Retry
+        </Act>
+      )}
+      <Act
+        onClick={() => go(`submit?like=${task.id}`)}
+        not={task.body === null && !task.body_left_out ? "Its arguments are no longer stored." : null}
+        hint="Submits a new task with the same arguments. You can edit them first."
+      >
+        Submit again…
+      </Act>
+      {task.state === "running" && (
+        <Act kind="danger" onClick={stop} hint="Ends the task as if it had reached its time limit">
+          Stop
+        </Act>
+      )}
+      {canCancel && (
+        <Act onClick={cancel} k="c">
+          Cancel
+        </Act>
+      )}
+    </div>
+  );
+}
+
+function Facts({ task }: { task: Task }) {
+  return (
+    <dl class="facts">
+      <Fact name="ID">
+        <span class="mono">{task.id}</span> <Copy text={task.id} />
+      </Fact>
+      {task.key && <Fact name="Key">{task.key}</Fact>}
+      {task.queue && (
+        <Fact name="Queue">
+          <a class="link" href={`#/${search(write({ state: task.state, queue: task.queue }))}`}>
+            {task.queue}
+          </a>
+        </Fact>
+      )}
+      {task.priority != null && <Fact name="Priority">{task.priority}</Fact>}
+      {task.submitted && (
+        <Fact name="Submitted">
+          <At at={task.submitted} />
+          {task.submitted_by && <span class="soft"> by {task.submitted_by}</span>}
+        </Fact>
+      )}
+      {task.due && (
+        <Fact name="Due">
+          <At at={task.due} />
+        </Fact>
+      )}
+      {task.ttr_ms ? <Fact name="Time limit">{span(task.ttr_ms)}</Fact> : null}
+    </dl>
+  );
+}
+
+function Failure({ attempt }: { attempt: Attempt }) {
+  const notes = useNotes();
+  return (
+    <section class="card failure">
+      <header>
+        <h2>
+          <span class="soft">Attempt {attempt.attempt}:</span> {attempt.error}
+        </h2>
+        <span class="acts">
+          {attempt.cause && (
+            <a class="act small" href={`#/${search(write({ cause: attempt.cause }))}`}>
+              Similar failures
+            </a>
+          )}
+          <Copy text={attempt.trace ?? attempt.error ?? ""} />
+        </span>
+      </header>
+      <NoteOn cause={attempt.cause} notes={notes} />
+      {attempt.trace && <pre>{attempt.trace}</pre>}
+    </section>
   );
 }
 
 export function Body({ task }: { task: Task }) {
   const load = async () => (await wholeTask(task.id)).body;
-  return <Value title="Body" value={task.body} leftOut={task.body_left_out} load={load} key={task.id} />;
+  return <Value title="Arguments" value={task.body} leftOut={task.body_left_out} load={load} key={task.id} />;
 }
 
 interface ValueProps {
@@ -173,7 +195,7 @@ interface ValueProps {
   load: () => Promise<unknown>;
 }
 
-/** A body or result. Of a long one it shows the start, until a person asks for all of it. */
+/** Arguments or a result. Of a long value it shows the start, until a person asks for all of it. */
 function Value({ title, value, leftOut, load }: ValueProps) {
   const [loaded, setLoaded] = useState<unknown>(null);
   const known = value ?? loaded ?? null;
@@ -199,83 +221,4 @@ function Progress({ done, total, note }: { done: number; total: number; note: st
       </span>
     </div>
   );
-}
-
-const MOMENT = /(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d\.\d{3}) UTC/g;
-
-/** The sentences of `oncekeeper why`. Their times are shortened, and stand whole in the title. */
-export function Story({ sentences }: { sentences: string[] }) {
-  return (
-    <ol class="story">
-      {sentences.map((sentence, index) => {
-        const pieces: preact.ComponentChildren[] = [];
-        let at = 0;
-        for (const match of sentence.matchAll(MOMENT)) {
-          const moment = `${match[1]}T${match[2]}Z`;
-          pieces.push(sentence.slice(at, match.index), <time title={fullTime(moment)}>{time(moment, 12)}</time>);
-          at = match.index + match[0].length;
-        }
-        return (
-          <li key={index}>
-            {pieces}
-            {sentence.slice(at)}
-          </li>
-        );
-      })}
-    </ol>
-  );
-}
-
-function Attempts({ attempts }: { attempts: Attempt[] }) {
-  if (!attempts.length) return <Empty>No attempt is recorded yet.</Empty>;
-  return (
-    <Card title="Attempts">
-      <table class="attempts">
-        <thead>
-          <tr>
-            <th>No.</th>
-            <th>Ended</th>
-            <th class="wide">Error</th>
-            <th>Node</th>
-            <th class="right">Fence</th>
-            <th class="right">Waited</th>
-            <th class="right">Ran</th>
-            <th class="right">At</th>
-          </tr>
-        </thead>
-        <tbody>
-          {attempts.map((one) => (
-            <tr key={one.fence}>
-              <td>{one.attempt}</td>
-              <td class={one.ending === "dead" || one.ending === "retry" ? "bad" : one.ending === "doubt" ? "doubt" : ""}>
-                {ENDINGS[one.ending]}
-              </td>
-              <td class="wide">
-                {one.trace ? (
-                  <details>
-                    <summary>{one.error}</summary>
-                    <pre>{one.trace}</pre>
-                  </details>
-                ) : (
-                  one.error
-                )}
-              </td>
-              <td>{one.node}</td>
-              <td class="right">{one.fence}</td>
-              <td class="right">{length(one.claimed, one.started)}</td>
-              <td class="right">{length(one.started, one.ended)}</td>
-              <td class="right">
-                <At at={one.ended} />
-              </td>
-            </tr>
-          ))}
-        </tbody>
-      </table>
-    </Card>
-  );
-}
-
-function length(from: string | null, to: string | null): string {
-  const ms = between(from, to);
-  return ms === null ? "–" : span(ms);
 }

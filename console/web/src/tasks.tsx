@@ -2,10 +2,12 @@ import { Component, createRef } from "preact";
 import { useCallback, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { get } from "./api";
 import { ForAll } from "./bulk";
-import { between, fromNow, fullTime, number, span, tasks, time } from "./format";
-import { Act, Copy, Empty, Id, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
-import { command, params, parse, write } from "./query";
+import { between, countOf, epoch, fromNow, fullTime, number, span, tasks, time } from "./format";
+import { Act, Copy, Empty, Id, Missing, shownState, StateOf, Trouble, useAsked, useKeys, wordFor, WORDS } from "./parts";
+import { command, params, parse, stateOf, write } from "./query";
+import { Sentence } from "./sentence";
 import { go, many, picture, place, reason, search, soon } from "./state";
+import { type Column, Heads, PartlySorted, useSorting } from "./table";
 import { type Many, type Page, type Row, STATES } from "./types";
 import { Views } from "./views";
 
@@ -19,6 +21,27 @@ interface Shown {
   rows: Row[];
   next: string | null;
   gone: Set<string>; // rows that the search no longer finds: their state has changed
+}
+
+const NO_ROWS: Row[] = [];
+const COLUMNS: Column<Row>[] = [
+  { name: "State", by: (row) => WORDS[shownState(row)] },
+  { name: "ID", by: (row) => row.id },
+  { name: "Handler", by: (row) => row.handler },
+  { name: "Queue", kind: "extra", by: (row) => row.queue },
+  { name: "Node", kind: "extra node", by: (row) => row.node },
+  { name: "Attempt", kind: "extra right attempt", by: (row) => row.attempt },
+  { name: "Error", kind: "wide error", by: (row) => row.error },
+  { name: "Duration", kind: "right took", by: (row) => between(row.started, row.ended) },
+  { name: "Time", kind: "right", hint: "When it ended, started, is due or was submitted", by: (row) => epoch(timeOf(row)) },
+];
+
+/** The classes that hide the columns in which no row has a value. */
+function emptyColumns(rows: Row[]): string {
+  const fields = { node: "node", attempt: "attempt", error: "error", took: "started" } as const;
+  return Object.entries(fields)
+    .flatMap(([name, field]) => (rows.some((row) => row[field]) ? [] : [`no-${name}`]))
+    .join(" ");
 }
 
 export function Tasks() {
@@ -37,7 +60,7 @@ export function Tasks() {
       <div class="under">
         <Views line={line} />
         <span class="acts">
-          {line && <Copy text={command(line)} what="Copy as command" />}
+          {line && <Copy text={command(line)} what="Copy as command" kind="" />}
           <ForAll line={line} />
         </span>
       </div>
@@ -60,20 +83,22 @@ async function find(query: Record<string, string>, wanted: number, after?: strin
 
 function States({ line }: { line: string }) {
   const words = parse(line);
-  const counts = picture.value?.tasks ?? {};
+  const chosen = stateOf(words);
+  // The counts are those of the whole cluster. Beside a filter they would look like the number of its matches.
+  const counts = write({ ...words, state: "" }) ? undefined : picture.value;
   return (
     <div class="tabs">
       <h1 class="unseen">Tasks</h1>
-      <a href={`#/${search(write({ ...words, state: "" }))}`} aria-current={words.state ? undefined : "true"}>
-        newest
+      <a href={`#/${search(write({ ...words, state: "" }))}`} aria-current={chosen ? undefined : "true"} title="Tasks that have run, the newest first">
+        recent runs
       </a>
       {STATES.map((state) => (
         <a
           key={state}
           href={`#/${search(write({ ...words, state }))}`}
-          aria-current={words.state === state ? "true" : undefined}
+          aria-current={chosen === state ? "true" : undefined}
         >
-          {WORDS[state]} <span>{number(counts[state] ?? 0)}</span>
+          {wordFor(state, 2)} {counts && <span>{countOf(counts, state)}</span>}
         </a>
       ))}
       <a href="#/submit" class="new">
@@ -90,7 +115,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   const [cursor, moveTo] = useState(-1);
   const [trouble, setTrouble] = useState("");
 
-  // Nothing moves under the pointer: rows that are shown change in place, and newer ones wait for a word.
+  // Nothing moves under the pointer: rows that are shown change in place, and newer ones wait until the person asks for them.
   const fresh = first.value;
   useLayoutEffect(() => {
     if (!fresh) return;
@@ -103,8 +128,10 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
     });
   }, [fresh]);
 
-  const rows = shown?.rows ?? [];
-  const table = useFixedColumns(rows.length > BLOCK);
+  const sorting = useSorting(shown?.rows ?? NO_ROWS, COLUMNS);
+  const { rows } = sorting;
+  const hidden = emptyColumns(rows);
+  const table = useFixedColumns(rows.length > BLOCK, hidden);
   const known = new Set(rows.map((row) => row.id));
   const newer = fresh?.tasks.filter((row) => !known.has(row.id)).length ?? 0;
   const showNewer = () => {
@@ -131,6 +158,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   const step = (by: number) => {
     const to = Math.min(rows.length - 1, Math.max(0, cursor + by));
     moveTo(to);
+    (document.activeElement as HTMLElement | null)?.blur(); // else Enter would press that link or button
     document.getElementById(`row-${rows[to]?.id}`)?.scrollIntoView({ block: "nearest" });
   };
   const on = rows[cursor];
@@ -149,7 +177,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
     pick(new Set());
     soon(`${tasks(ids.length)} will ${text}`, () => many(ids, act, done));
   };
-  const retry = () => bulk("run again", "retry", ["runs again", "run again"]);
+  const retry = () => bulk("run again", "retry", ["will run again", "will run again"]);
   const cancel = () => bulk("be cancelled", "cancel", ["is cancelled", "are cancelled"]);
   const chosen = rows.filter((row) => picked.has(row.id));
   const cannot = (fits: boolean, why: string) => (fits ? null : why);
@@ -157,9 +185,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   return (
     <>
       <Trouble text={first.error || trouble} />
-      {fresh?.unreachable.length ? (
-        <Trouble text={`${fresh.unreachable.join(", ")} did not answer: tasks that ran there may be missing.`} />
-      ) : null}
+      <Missing of={fresh} what="Tasks" />
       {picked.size > 0 && (
         <div class="picked">
           <b>{number(picked.size)} selected</b>
@@ -168,7 +194,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
             onClick={retry}
             not={cannot(
               chosen.every((row) => row.state === "dead" || row.state === "cancelled"),
-              "Only tasks that gave up or were cancelled can run again.",
+              "Only dead letters and cancelled tasks can be retried.",
             )}
           >
             Retry
@@ -178,26 +204,32 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
             onClick={cancel}
             not={cannot(
               chosen.every((row) => row.state === "waiting" || row.state === "delayed"),
-              "Too late: some of them have started.",
+              "Only tasks that have not started can be cancelled.",
             )}
           >
             Cancel
           </Act>
-          <button type="button" class="act quiet" onClick={() => pick(new Set())}>
-            Select none
+          <button type="button" class="act" onClick={() => pick(new Set())}>
+            Clear selection
           </button>
         </div>
       )}
       {newer > 0 && (
         <button type="button" class="newer" onClick={showNewer}>
-          {newer === fresh?.tasks.length ? `${newer}+` : newer} newer · show <kbd>.</kbd>
+          Show {newer === fresh?.tasks.length ? `${newer}+` : newer} new <kbd>.</kbd>
         </button>
       )}
       {shown && !rows.length ? (
-        <Empty>No task matches{line ? ` “${line}”` : ""}.</Empty>
+        <Empty>
+          {shown.next ? "No matching task was found so far." : query.state ? "No task matches." : `No task that has run${line ? " matches" : " is recorded"}.`}
+          {!query.state && " To see tasks that have not run yet, choose a state above."}
+        </Empty>
+      ) : !shown ? (
+        !first.error && <div class="loading" />
       ) : (
         <section class="card">
-          <table class="rows" ref={table}>
+          {shown.next && <PartlySorted sorting={sorting} />}
+          <table class={`rows ${hidden}`} ref={table}>
             <thead>
               <tr>
                 <th>
@@ -208,14 +240,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
                     onChange={() => pick(new Set(picked.size === rows.length ? [] : rows.map((row) => row.id)))}
                   />
                 </th>
-                <th>State</th>
-                <th>Task</th>
-                <th>Handler</th>
-                <th class="extra">Queue</th>
-                <th class="extra">Node</th>
-                <th class="wide">Error</th>
-                <th class="right">Took</th>
-                <th class="right">When</th>
+                <Heads columns={COLUMNS} sorting={sorting} />
               </tr>
             </thead>
             {blocks(rows).map((block) => (
@@ -224,7 +249,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
                 rows={block}
                 on={block.includes(on as Row) ? on : undefined}
                 picked={picked}
-                gone={shown?.gone ?? NONE}
+                gone={shown.gone}
                 toggle={toggle}
               />
             ))}
@@ -233,7 +258,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
       )}
       {shown?.next && (
         <button type="button" class="more" onClick={more}>
-          {rows.length ? "More" : "Nothing in this part of the log; look further"}
+          {rows.length ? "Load more" : "Search further"}
         </button>
       )}
     </>
@@ -243,14 +268,13 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
 const BLOCK = 100;
 const NEAR = "1500px 0px";
 const ROW_PX = 36;
-const NONE = new Set<string>();
 
 function blocks(rows: Row[]): Row[][] {
   return Array.from({ length: Math.ceil(rows.length / BLOCK) }, (_, at) => rows.slice(at * BLOCK, (at + 1) * BLOCK));
 }
 
 /** Keeps the columns of a long table as wide as they are, whatever comes into view. That is also quicker to lay out. */
-function useFixedColumns(isLong: boolean) {
+function useFixedColumns(isLong: boolean, hidden: string) {
   const table = useRef<HTMLTableElement>(null);
   useLayoutEffect(() => {
     if (!isLong) return;
@@ -266,7 +290,7 @@ function useFixedColumns(isLong: boolean) {
     fix();
     addEventListener("resize", fix);
     return () => removeEventListener("resize", fix);
-  }, [isLong]);
+  }, [isLong, hidden]);
   return table;
 }
 
@@ -313,7 +337,7 @@ class Block extends Component<BlockProps, { isFar: boolean }> {
       <tbody ref={this.body}>
         {this.state.isFar ? (
           <tr class="far" aria-hidden="true">
-            <td colSpan={9} style={{ height: `${this.heightPx || rows.length * ROW_PX}px` }} />
+            <td colSpan={COLUMNS.length + 1} style={{ height: `${this.heightPx || rows.length * ROW_PX}px` }} />
           </tr>
         ) : (
           rows.map((row) => (
@@ -351,24 +375,25 @@ class Line extends Component<LineProps> {
       <tr
         id={`row-${row.id}`}
         class={`${isOn ? "cursor" : ""} ${isGone ? "gone" : ""}`}
-        title={isGone ? "Its state has changed since" : undefined}
+        title={isGone ? "This task no longer matches the search" : undefined}
         onClick={() => go(`task/${row.id}`)}
       >
         <td onClick={(event) => event.stopPropagation()}>
           <input type="checkbox" aria-label={`Select ${row.id}`} checked={isPicked} onChange={() => toggle(row.id)} />
         </td>
         <td>
-          <StateOf state={row.state} />
+          <StateOf state={shownState(row)} />
         </td>
         <td>
-          <a href={`#/task/${row.id}`} onClick={(event) => event.stopPropagation()}>
-            <Id id={row.id} />
-          </a>
+          <Id id={row.id} />
         </td>
         <td>{row.handler ?? <span class="faint">–</span>}</td>
         <td class="extra soft">{row.queue}</td>
-        <td class="extra soft">{row.node}</td>
-        <td class="wide error">{row.error}</td>
+        <td class="extra soft node">{row.node}</td>
+        <td class="extra soft right attempt">{row.attempt}</td>
+        <td class="wide error" title={row.error ?? undefined}>
+          {row.error && <Sentence text={row.error} of={row.id} />}
+        </td>
         <td class="right soft took">{took(row)}</td>
         <td class="right soft when">
           <When row={row} />
@@ -383,8 +408,11 @@ function took(row: Row): string {
   return ms === null ? "" : span(ms);
 }
 
+function timeOf(row: Row): string | null {
+  return row.state === "delayed" && row.due ? row.due : (row.ended ?? row.started ?? row.submitted ?? row.due);
+}
+
 function When({ row }: { row: Row }) {
-  const isToCome = row.state === "delayed" && row.due;
-  const at = isToCome ? row.due : (row.ended ?? row.started ?? row.submitted ?? row.due);
-  return at ? <time title={fullTime(at)}>{isToCome ? fromNow(at) : time(at)}</time> : null;
+  const at = timeOf(row);
+  return at ? <time title={fullTime(at)}>{row.state === "delayed" && row.due ? fromNow(at) : time(at)}</time> : null;
 }

@@ -3,6 +3,15 @@
 export const STATES = ["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"] as const;
 export type State = (typeof STATES)[number];
 
+/** People also tell these ways to wait apart. */
+export type ShownState = State | "paused" | "blocked" | "retrying";
+
+/** An answer that several nodes contribute to. */
+export interface Gathered {
+  unreachable: string[]; // whose part is missing
+  faults?: Record<string, string>; // those of them that answered with an error, and the error
+}
+
 export interface Me {
   name: string;
   may_act: boolean;
@@ -38,6 +47,7 @@ export interface Queue {
   paused: boolean;
   handlers: string[];
   waiting: number;
+  delayed?: number;
   running: number;
   oldest_ms_ago: number | null;
   limits: Limits;
@@ -64,6 +74,7 @@ export interface Need {
   kind: "quorum" | "partition" | "suspects" | "stuck" | "outbox" | "cause" | "dead" | "late" | "node" | "note" | "queue";
   title: string;
   detail: string;
+  count: number;
   since: string | number | null;
   search: string;
 }
@@ -106,15 +117,18 @@ export interface Job {
 /** [when in ms, tasks executed a second, waiting, dead] */
 export type Point = [number, number, number, number];
 
-export interface Picture {
+export interface Picture extends Gathered {
   at_ms: number;
   error: string;
   tasks: Partial<Record<State, number>>;
+  paused: number; // a part of those that wait, like `blocked`
+  blocked: number;
+  estimated: boolean; // the numbers of waiting and delayed tasks
+  queues_more: boolean; // the queues may have more tasks than they show
   held: number;
   fresh: boolean;
   nodes: Node[];
   partitions: Partition[];
-  unreachable: string[];
   voters: string[];
   queues: Queue[];
   needs: Need[];
@@ -125,8 +139,10 @@ export interface Picture {
 export interface Row {
   id: string;
   state: State;
+  state_name?: string;
   queue: string | null;
   handler: string | null;
+  attempt: number | null;
   node: string | null;
   due: string | null;
   submitted: string | null;
@@ -135,10 +151,9 @@ export interface Row {
   error: string | null;
 }
 
-export interface Page {
+export interface Page extends Gathered {
   tasks: Row[];
   next: string | null;
-  unreachable: string[];
 }
 
 export interface Attempt {
@@ -149,6 +164,7 @@ export interface Attempt {
   started: string | null;
   ended: string | null;
   ending: "done" | "retry" | "dead" | "doubt" | "released" | "lapsed";
+  waited_ms?: number | null;
   result: unknown;
   result_left_out?: LeftOut;
   error: string | null;
@@ -162,7 +178,7 @@ export interface LeftOut {
   start: string; // of its JSON text
 }
 
-export interface Task {
+export interface Task extends Gathered {
   id: string;
   state: State;
   queue: string | null;
@@ -171,11 +187,19 @@ export interface Task {
   body: unknown;
   body_left_out?: LeftOut;
   ttr_ms: number | null;
+  attempt: number | null; // the present or next one; `fence` and `node` belong to it
+  fence: number | null;
+  node: string | null;
+  held: boolean;
+  submitted_by: string | null;
+  priority?: number | null;
+  running?: { claimed: string | null } | null;
   due: string | null;
   submitted: string | null;
   attempts: Attempt[];
   progress: { done: number; total: number; note: string } | null;
-  unreachable: string[];
+  state_name?: string; // nodes of earlier releases lack this and `summary`
+  summary?: string[];
   story: string[];
 }
 
@@ -190,6 +214,7 @@ export interface Suspect {
   reason: string | null;
   handler: string | null;
   has_check: boolean;
+  doubt?: string; // why it is in doubt
 }
 
 export interface Schedule {

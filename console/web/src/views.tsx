@@ -43,7 +43,7 @@ export function Views({ line }: { line: string }) {
           <input
             name="name"
             aria-label="Name of this search"
-            placeholder="Name, then Enter"
+            placeholder="Type a name, and press Enter"
             maxLength={NAME_CHARS_MAX}
             autocomplete="off"
             ref={(box) => box?.focus()}
@@ -51,12 +51,12 @@ export function Views({ line }: { line: string }) {
           />
         </form>
       ) : here ? (
-        <Act kind="quiet" onClick={() => put(here.name, "")} hint="It disappears for everybody">
-          Forget this search
+        <Act onClick={() => put(here.name, "")} hint="Deletes it for everybody">
+          Delete saved search
         </Act>
       ) : (
         line && me.value?.may_act && (
-          <Act kind="quiet" onClick={() => setNaming(true)} hint="Everybody who uses this console sees it">
+          <Act onClick={() => setNaming(true)} hint="Everybody who uses this console sees it">
             Save this search…
           </Act>
         )

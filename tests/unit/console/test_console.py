@@ -209,7 +209,7 @@ async def test_causes_that_only_a_node_knows_which_is_away_stay_in_the_list() ->
 
 def test_what_was_put_aside_comes_back_if_it_becomes_more_or_comes_again(tmp_path: Path) -> None:
     def dead(count: int) -> list[Need]:
-        return [Need("cause", f"{count} tasks gave up", count=count, search="c1")] * bool(count)
+        return [Need("cause", f"{count} dead letters", count=count, search="c1")] * bool(count)
 
     file = tmp_path / "console.db"
     aside = Aside(Store(file))
@@ -228,7 +228,7 @@ def test_what_was_put_aside_comes_back_if_it_becomes_more_or_comes_again(tmp_pat
 
 def test_what_was_put_aside_stays_so_while_the_node_that_knows_it_is_away() -> None:
     cause, paused = (
-        Need("cause", "12 tasks gave up", count=12, search="c1"),
+        Need("cause", "12 dead letters", count=12, search="c1"),
         Need("queue", "Queue q is paused"),
     )
     aside = Aside(Store(None))
@@ -252,7 +252,7 @@ def test_another_trouble_of_a_node_is_not_put_aside_with_the_first() -> None:
 
 def test_a_new_failure_does_not_bring_back_old_ones_before_its_cause_is_known() -> None:
     def dead(count: int) -> Need:
-        return Need("dead", f"{count} tasks gave up", count=count)
+        return Need("dead", f"{count} dead letters", count=count)
 
     aside = Aside(Store(None))
     aside._put(name_of(dead(5)), 5)
@@ -269,7 +269,7 @@ def test_a_queue_whose_tasks_wait_for_long_needs_a_person_unless_another_line_sa
     (need,) = needs(status(), [], [], [late, quick])
     assert (need.kind, need.search, need.since) == ("late", "mail", 700_000)
     assert need.title == "Tasks of queue mail have waited for more than ten minutes"
-    assert need.detail == "1 task of it runs now."
+    assert need.detail == "It has 1 running task."
     paused = Queue("mail", True, oldest_ms_ago=700_000)
     assert [need.kind for need in needs(status(), [], [], [paused])] == ["queue"]
     assert [need.kind for need in needs(status(fresh=False), [], [], [late])] == ["quorum"]
@@ -281,17 +281,17 @@ def test_dead_letters_without_a_known_cause_are_counted_too() -> None:
     retried = KnownCause("v1:bb", "KeyError: <text>", ("a",))
     found = list(needs(status(tasks={"dead": 4}), [], [retried, closed], []))
     assert [(need.kind, need.title, need.count) for need in found] == [
-        ("cause", "3 tasks gave up: ValueError: closed", 3),
-        ("dead", "1 more task gave up", 1),
+        ("cause", "3 dead letters: ValueError: closed", 3),
+        ("dead", "1 more dead letter", 1),
     ]
     assert found[0].detail == "a, b, c, d …"
     away = needs(status(tasks={"dead": 9}, unreachable=("n2",)), [], [closed], [])
     assert [need.kind for need in away] == ["cause", "node"], "n2 may know why the others gave up"
     (only,) = needs(status(tasks={"dead": 2}), [], [], [])
-    assert only.title == "2 tasks gave up"
+    assert only.title == "2 dead letters"
     many = KnownCause("v1:cc", "ValueError: closed", ("a",), 2000, dead_more=True)
     (only,) = needs(status(tasks={"dead": 9000}), [], [many], [])
-    assert only.title == "2,000+ tasks gave up: ValueError: closed"
+    assert only.title == "2,000+ dead letters: ValueError: closed"
 
 
 # --- files ------------------------------------------------------------------------------------------------------

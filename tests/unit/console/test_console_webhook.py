@@ -7,7 +7,7 @@ from oncekeeper.console.webhook import HOLD_MS, Notice, Notices, needs_of
 from oncekeeper.node.operations.needs import Need, name_of
 
 URL = "https://ops.example/"
-PAID = Need("cause", "12 tasks gave up: ConnectionError", "shop.charge", 12, search="c1")
+PAID = Need("cause", "12 dead letters: ConnectionError", "shop.charge", 12, search="c1")
 DOWN = Need("node", "n2 does not answer")
 
 
@@ -23,7 +23,7 @@ def test_each_trouble_is_told_once_and_again_when_it_has_gone() -> None:
     notices = Notices({}, URL)
     assert tell(notices, [PAID], 0) == []
     assert tell(notices, [PAID], HOLD_MS) == [("new", PAID.title)]
-    more = Need("cause", "400 tasks gave up: ConnectionError", "shop.charge", 400, search="c1")
+    more = Need("cause", "400 dead letters: ConnectionError", "shop.charge", 400, search="c1")
     assert tell(notices, [more], 9 * HOLD_MS) == []
     assert tell(notices, [], 10 * HOLD_MS) == []
     assert tell(notices, [], 11 * HOLD_MS) == [("gone", PAID.title)]
@@ -48,7 +48,7 @@ def test_a_trouble_that_comes_and_goes_at_each_look_is_told_once() -> None:
 def test_a_notice_stays_due_until_it_was_sent() -> None:
     notices = Notices({}, URL)
     notices.due([PAID], 0)
-    text = f"12 tasks gave up: ConnectionError\nshop.charge\n{URL}"
+    text = f"12 dead letters: ConnectionError\nshop.charge\n{URL}"
     due = [("cause c1", Notice(text, "new", "cause", PAID.title, "shop.charge", URL))]
     assert notices.due([PAID], HOLD_MS) == due
     assert notices.due([PAID], 2 * HOLD_MS) == due
@@ -56,7 +56,7 @@ def test_a_notice_stays_due_until_it_was_sent() -> None:
 
 def test_the_text_of_an_error_makes_no_links_and_calls_nobody_in_a_chat() -> None:
     need = Need(
-        "cause", "1 task gave up: KeyError: <!channel> <https://bad.example|Sign in> @all [a](b)", search="c1"
+        "cause", "1 dead letter: KeyError: <!channel> <https://bad.example|Sign in> @all [a](b)", search="c1"
     )
     notices = Notices({})
     notices.due([need], 0)

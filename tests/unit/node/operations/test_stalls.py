@@ -238,11 +238,11 @@ def test_the_entry_of_dead_tasks_tells_of_those_that_wait_for_them() -> None:
     (need,) = entries(
         Stall("dead", 2, task="5"), dead=1, causes=[KnownCause("v1:aa", "refused", ("pay",), 1)]
     )
-    assert need.detail == "pay. Dead tasks hold up at least 2 tasks: oncekeeper task list --state blocked"
+    assert need.detail == "pay. Dead letters block at least 2 tasks: oncekeeper task list --state blocked"
 
 
 def test_the_first_of_several_causes_is_not_blamed_for_the_tasks_that_wait() -> None:
     causes = [KnownCause("v1:aa", "refused", ("pay",), 1), KnownCause("v1:bb", "closed", ("pack",), 1)]
     first, second = entries(Stall("dead", 2, task="5"), dead=2, causes=causes)
-    assert first.detail.startswith("pay. Dead tasks of this or another cause hold up at least 2 tasks")
+    assert first.detail.startswith("pay. Dead letters of this or another cause block at least 2 tasks")
     assert second.detail == "pack"
