@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 
 import msgspec
 
@@ -111,6 +111,7 @@ class PartitionStatus(msgspec.Struct, frozen=True):
     running: int = 0  # claimed by any node
     suspect: int = 0
     in_hand: int = 0  # tasks that came from the store of delayed tasks, which still counts them, too
+    in_hand_untimed: int = 0  # those of them whose rows have no due time
 
 
 class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,6 +154,11 @@ class FlowStatus(msgspec.Struct, frozen=True):
     slots: dict[str, int]  # how many tasks each pool runs at once
     queues: dict[str, tuple[int, int]]  # for each queue: tasks that were read and wait, and tasks that run
     handlers: dict[str, HandlerTimes]
+
+
+Faults = Annotated[
+    dict[str, str], msgspec.Meta(description="those of `unreachable` that did answer, each with its error")
+]
 
 
 class PeerAnswer(msgspec.Struct, frozen=True):
@@ -337,6 +343,10 @@ class NodeApi(LedgerAndLog, Protocol):
         """Returns the progress that a task on this node has reported, if any."""
         ...
 
+    def claimed_ms(self, task_id: TaskId) -> int:
+        """Returns when this node gave a running task to its workers (epoch); 0 if it does not run here."""
+        ...
+
     def stop(self, task_id: TaskId) -> None:
         """Stops a task that this node runs. The ledger must know already that it may not run again."""
         ...
@@ -383,14 +393,28 @@ async def ask_all(
             if answer.status == 200:
                 good[name] = msgspec.convert(answer.body, kind)
             else:
-                silent[name] = f"node {name} answered with status {answer.status}"
+                silent[name] = fault_of(answer)
         except (PeerUnreachable, TimeoutError) as error:
             silent[name] = str(error) or "no answer in time"
         except msgspec.ValidationError as error:  # from a node of another release
-            silent[name] = f"its answer cannot be read: {error}"
+            silent[name] = f"{_ANSWERED} what cannot be read: {error}"
 
     await asyncio.gather(*map(ask, node.peers))
     return dict(sorted(good.items())), silent
+
+
+_ANSWERED = "it answered with"
+
+
+def fault_of(answer: PeerAnswer) -> str:
+    """Returns the reason for which an answer whose status is not 200 is left out."""
+    error = answer.body.get("error") if isinstance(answer.body, dict) else None
+    return f"{_ANSWERED} status {answer.status}" + (f": {error}" if error else "")
+
+
+def faults_of(silent: Mapping[str, str]) -> dict[str, str]:
+    """Of the nodes without a good answer, returns those that did answer, with an error."""
+    return {name: why for name, why in sorted(silent.items()) if why.startswith(_ANSWERED)}
 
 
 async def tell_all(

@@ -64,6 +64,7 @@ class LocalNodeApi:
         self.stop = node.stop_task
         self.delays_changed = node.delays.changed
         self.wait_settled = node.settled.wait
+        self.claimed_ms = node.coordinator.claimed_ms
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
         self.validate, self.append = shared.validate, shared.append

@@ -1,9 +1,15 @@
-"""Asks the other nodes over HTTP."""
+"""Asks the other nodes over HTTP.
+
+A node that is frozen, or behind a dead link, lets each question run into its timeout. So after one such timeout the
+client keeps asking that node whether it lives, and other questions wait only briefly for that answer.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -13,6 +19,12 @@ from oncekeeper.node.api import FAN_OUT_MS, PeerAnswer, PeerUnreachable
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
+SILENT_WAIT_MS = 100
+"""How long a question waits for a sign of life from a node that has let an earlier one time out."""
+
+
+class _NoAnswerInTime(PeerUnreachable):
+    """The node has neither answered nor refused the connection."""
 
 
 class PeerClient:
@@ -26,11 +38,35 @@ class PeerClient:
         self._tls = tls
         self._addresses = addresses
         self._session = HttpSession(token, ANSWER_BYTES_MAX)
+        self._probes: dict[str, asyncio.Task[None]] = {}
 
     async def ask(
         self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = FAN_OUT_MS
     ) -> PeerAnswer:
         """Raises PeerUnreachable."""
+        if method == "GET" and timeout_ms <= FAN_OUT_MS and (probe := self._probes.get(node)):
+            await asyncio.wait([probe], timeout=SILENT_WAIT_MS / 1000)
+            if not probe.done():
+                raise PeerUnreachable(f"node {node} at {self._addresses.get(node)}: it has stopped answering")
+        try:
+            return await self._ask(node, method, path, body, timeout_ms)
+        except _NoAnswerInTime:
+            if node not in self._probes:
+                self._probes[node] = asyncio.create_task(self._until_heard(node))
+            raise
+
+    async def _until_heard(self, node: str) -> None:
+        try:
+            while True:
+                with suppress(_NoAnswerInTime):
+                    await self._ask(node, "GET", "/v1/health", None, FAN_OUT_MS)
+                    return
+        except PeerUnreachable:
+            return  # it fails at once now, so no question has to wait for it
+        finally:
+            del self._probes[node]
+
+    async def _ask(self, node: str, method: str, path: str, body: Any, timeout_ms: int) -> PeerAnswer:
         address = self._addresses.get(node)
         if address is None:
             raise PeerUnreachable(f"node {node} is not in this cluster")
@@ -43,7 +79,12 @@ class PeerClient:
             return PeerAnswer(status, msgspec.json.decode(raw))
         except (RequestFailed, *UNDECODABLE) as error:
             why = str(error) or f"no answer within {timeout_ms} ms"
-            raise PeerUnreachable(f"node {node} at {address}: {why}") from error
+            kind = _NoAnswerInTime if isinstance(error.__cause__, TimeoutError) else PeerUnreachable
+            raise kind(f"node {node} at {address}: {why}") from error
 
     async def close(self) -> None:
+        probes = list(self._probes.values())
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
         await self._session.close()

@@ -376,7 +376,7 @@ def _suspects_of(cluster: ClusterDirectory) -> list[str]:
     for node in cluster.peers:
         history = HistoryFile(cluster.node_dir(node) / "history.db")
         try:
-            for event in history.events_of(EventKind.SUSPECTED, HISTORY_EVENTS_MAX).values():
+            for event in history.events_of(EventKind.SUSPECTED, HISTORY_EVENTS_MAX):
                 found.update(event.ids)
         finally:
             history.close()

@@ -31,6 +31,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import assert_never
 
+import msgspec
+
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator import messages as m
@@ -224,6 +226,9 @@ class Coordinator:
         found = next((piece for piece in self.in_hand() if piece.holds(task_id)), None)
         return found.state.value if found is not None else ""
 
+    def claimed_ms(self, task_id: TaskId) -> int:
+        return self._state.working.claimed_ms(task_id)
+
     def in_hand(self) -> Iterator[TaskSlice]:
         """Yields all slices that this node has in memory."""
         yield from (piece for piece, _ in self._state.partitions.waiting())
@@ -252,7 +257,11 @@ class Coordinator:
         if self._state.delays is None:
             return self._state.partitions.views(ready, (), doubted, {}, {})
         kept, in_hand = self._state.delays.on_their_way(), self._state.delays.in_hand()
-        return self._state.partitions.views(ready, kept, doubted, in_hand, self._state.delays.left.tasks)
+        views = self._state.partitions.views(ready, kept, doubted, in_hand, self._state.delays.left.tasks)
+        untimed = self._state.delays.in_hand_untimed()
+        return [
+            msgspec.structs.replace(view, in_hand_untimed=untimed.get(view.partition, 0)) for view in views
+        ]
 
     @property
     def newest_ticket(self) -> int:

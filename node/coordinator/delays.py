@@ -463,6 +463,9 @@ class Delays:
     def in_hand(self) -> dict[int, int]:
         return self._due_queue.in_hand_by_partition()
 
+    def in_hand_untimed(self) -> dict[int, int]:
+        return self._due_queue.untimed_by_partition()
+
 
 def answer_of_store(
     store: DelayStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.LoadDue | m.FetchDue | m.LookUp

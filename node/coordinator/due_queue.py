@@ -357,6 +357,13 @@ class DueQueue:
 
     # --- what people see ------------------------------------------------------------------------------------
 
+    def untimed_by_partition(self) -> dict[int, int]:
+        """Counts the tasks in hand whose rows have no due time: they waited for their queue, or for other tasks."""
+        return {
+            number: sum(len(offsets) for offsets, due_ms in busy.items() if has_no_time(due_ms))
+            for number, busy in self._busy.by_partition.items()
+        }
+
     def in_hand_by_partition(self) -> dict[int, int]:
         """Counts the tasks that are due but not settled, or settled but not deleted from the store yet.
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.settlements import Closing
@@ -164,6 +165,10 @@ class Working:
 
     def pieces(self) -> list[TaskSlice]:
         return [running.piece for running in self._running.values()]
+
+    def claimed_ms(self, task_id: TaskId) -> int:
+        """Returns when a task was handed over (epoch); 0 if no worker has it."""
+        return next((each.claimed_ms for each in self._running.values() if each.piece.holds(task_id)), 0)
 
     def piece(self, report: Report) -> TaskSlice:
         """Returns the piece that was handed over in the reported Work."""

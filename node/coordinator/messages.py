@@ -358,3 +358,4 @@ class PartitionView(msgspec.Struct, frozen=True):
     running: int = 0
     suspect: int = 0
     in_hand: int = 0
+    in_hand_untimed: int = 0

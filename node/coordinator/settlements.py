@@ -72,7 +72,7 @@ class Closing:
             attempt=self.attempt,
             claimed_ms=self.claimed_ms,
             started_ms=self.started_ms,
-            ended_ms=self.ended_ms,
+            ended_ms=self.ended_ms or self.claimed_ms,  # without a worker, it ended when it was claimed
             ending=ending,
             results=self.results,
             error=self.error,

@@ -41,7 +41,7 @@ from oncekeeper.node.history.model import (
     TaskOutput,
 )
 from oncekeeper.node.history.sealed_texts import HEAD_CHARS, NO_RESULT, SealedTexts, heads
-from oncekeeper.worker.causes import Cause
+from oncekeeper.worker.causes import Cause, cause_of_text
 
 _log = logging.getLogger("oncekeeper.records")
 
@@ -50,6 +50,7 @@ FORMAT = 1
 number. New columns and tables (``_ADDED``) do not break them, so a cluster can go back to an earlier release."""
 PRUNED_BYTES = 32 << 20  # one call of ``prune`` stops when it has deleted this many bytes of results
 RUN_MAX = 4096
+MENDED_AT_ONCE = 5000
 HOUR_MS = 3_600_000
 ROW_MAX = 2**63 - 1
 UNCOPIED_FACTOR = 8
@@ -233,6 +234,26 @@ class HistoryFile:
             self._index("events", fresh)
         self._has_life |= bool(attempts or events)
 
+    def mend_times(self) -> None:
+        """Gives a time to the failures that earlier releases stored without one, such as those of tasks without a
+        handler. They were counted in the first hour of 1970, so ``prune`` may have deleted their cause."""
+        db = self._db
+        timeless = (
+            f"ending IN ({Ending.DEAD}, {Ending.DOUBT}, {Ending.LAPSED}) AND ended_ms = 0 AND claimed_ms > 0"
+        )
+        while rows := db.execute(
+            f"SELECT {_LISTED}, {_CAUSE} FROM attempts WHERE {timeless} LIMIT {MENDED_AT_ONCE}"
+        ).fetchall():
+            # Without the key, the note about the missing key would be stored as the title of the cause.
+            found = [_attempt(row, self._texts, waits=True) for row in rows]
+            with db:
+                db.execute("BEGIN IMMEDIATE")
+                db.executemany(
+                    "UPDATE attempts SET ended_ms = claimed_ms WHERE row = ?", [row[:1] for row in rows]
+                )
+                db.execute("DELETE FROM cause_hours WHERE hour_ms = 0")
+                self._count([attempt for attempt in found if attempt.cause is not None])
+
     def _begin_life(self, after: int) -> None:
         db = self._db
         if not self._knows_lives():
@@ -354,10 +375,10 @@ class HistoryFile:
 
     # --- reading -------------------------------------------------------------------------------------------
 
-    def attempts(self, task_id: TaskId) -> dict[int, Attempt]:
+    def attempts(self, task_id: TaskId, results: bool = True) -> dict[int, Attempt]:
         return {
             row[0]: _attempt(row, self._texts)
-            for row in self._of("attempts", f"{_ATTEMPT}, {_CAUSE}", task_id)
+            for row in self._of("attempts", f"{_ATTEMPT if results else _LISTED}, {_CAUSE}", task_id)
         }
 
     def events(self, task_id: TaskId) -> dict[int, RecordedEvent]:
@@ -459,12 +480,17 @@ class HistoryFile:
             for cause, title, place, *rest in rows
         ]
 
-    def events_of(self, kind: EventKind, limit: int) -> dict[int, RecordedEvent]:
-        """Returns the newest events of a kind, the newest first."""
+    def events_of(
+        self, kind: EventKind, limit: int, what: str = "", last: tuple[int, int] = (ROW_MAX, 0)
+    ) -> list[RecordedEvent]:
+        """Returns the events of a kind up to the (index, number) ``last``, the newest first. An empty ``what``
+        matches all."""
         rows = self._db.execute(
-            f"SELECT {_EVENT} FROM events WHERE kind = ? ORDER BY row DESC LIMIT ?", (kind, limit)
+            f"SELECT {_EVENT} FROM events WHERE kind = ? AND ? IN ('', what) AND (idx, number) <= (?, ?)"
+            " ORDER BY idx DESC, number DESC LIMIT ?",
+            (kind, what, *last, limit),
         )
-        return {row[0]: _event(row, self._texts) for row in rows}
+        return [_event(row, self._texts) for row in rows]
 
     def close(self) -> None:
         self._db.close()
@@ -529,8 +555,14 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts, waits: bool = False) -> A
     except InvalidTask as lost:
         known, error = None, f"{NO_RESULT}: {lost.rule}"
     head = _decode_ids(ids), queue, handler, node, fence, attempt
-    ended_so = claimed, started, ended, _ENDINGS[ending], known
-    why = Cause(cause, texts.show(title, waits), place) if cause else None
+    ended_so = claimed, started, ended or claimed, _ENDINGS[ending], known
+    why = None
+    if (
+        cause and title is None
+    ):  # a cause is deleted with its last hour, and rows are not always in time order
+        why = Cause(cause, cause_of_text(error).title)
+    elif cause:
+        why = Cause(cause, texts.show(title, waits), place)
     return Attempt(*head, *ended_so, error, trace, traceparent, why)
 
 

@@ -440,9 +440,9 @@ def _attempt(row: tuple[Any, ...], texts: SealedTexts) -> Attempt:
     except InvalidTask as lost:
         known, error = None, f"{NO_RESULT}: {lost.rule}"
     return Attempt(
-        _ids(first, count, keys), queue, handler, node, fence, number, _ms(claimed), _ms(started), _ms(ended),
-        Ending[ending.upper()], known, error, texts.show(trace or ""),
-        traceparent or "", Cause(cause, texts.show(title), place) if cause else None,
+        _ids(first, count, keys), queue, handler, node, fence, number, _ms(claimed), _ms(started),
+        _ms(ended), Ending[ending.upper()], known, error, texts.show(trace or ""),
+        traceparent or "", Cause(cause, texts.show(title or error), place or "") if cause else None,
     )  # fmt: skip
 
 

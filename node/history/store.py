@@ -19,13 +19,13 @@ import logging
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
+from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.history_file import ROW_MAX, HistoryFile, HistoryUnusable, begin_anew, is_damage
 from oncekeeper.node.history.model import (
@@ -104,7 +104,11 @@ class HistoryStore:
         """Returns the file and the next row number. Replaces a damaged file, so that the node can start."""
         try:
             file = HistoryFile(self._path, self._ring)
-            return file, file.rows_next()
+            row = file.rows_next()
+            # If the key is missing or the disk is full, the rows can still be read. The next start tries again.
+            with suppress(KeyMissing, sqlite3.OperationalError):
+                file.mend_times()
+            return file, row
         except (HistoryUnusable, sqlite3.Error) as error:
             if not is_damage(error) and not is_damage(error.__cause__):
                 raise
@@ -303,12 +307,14 @@ class HistoryStore:
 
     # --- reading -------------------------------------------------------------------------------------------
 
-    def attempts(self, task_id: TaskId) -> list[Attempt]:
-        """Returns all attempts of the task on this node, the oldest first. Each has only this id."""
+    def attempts(self, task_id: TaskId, *, results: bool = True) -> list[Attempt]:
+        """Returns all attempts of the task on this node, the oldest first. Each has only this id.
+
+        ``results``: whether the caller needs them."""
         found: dict[int, Attempt] = {}
         fresh, _ = self._unwritten_rows()
         with self._reader() as file:
-            rows = file.attempts(task_id) | dict(fresh)
+            rows = file.attempts(task_id, results) | dict(fresh)
         for row, attempt in rows.items():
             one = attempt.of(task_id)
             if one is not None:
@@ -351,13 +357,16 @@ class HistoryStore:
         with self._reader() as file:
             return file.cause_hours(since_ms)
 
-    def cancelled(self, limit: int) -> list[RecordedEvent]:
-        """The newest cancellations that this node has seen, newest first."""
+    def decisions(
+        self, kind: EventKind, what: str = "", last: tuple[int, int] = (ROW_MAX, 0), limit: int = 1000
+    ) -> list[RecordedEvent]:
+        """Returns the decisions of a kind up to the (index, number) ``last``, the newest first."""
         _, fresh = self._unwritten_rows()
         with self._reader() as file:
-            rows = file.events_of(EventKind.CANCELLED, limit)
-        rows |= {row: event for row, event in fresh if event.kind is EventKind.CANCELLED}
-        return [rows[row] for row in sorted(rows, reverse=True)[:limit]]
+            stored = file.events_of(kind, limit, what, last)
+        unwritten = [event for _, event in fresh if event.kind is kind and what in ("", event.what)]
+        found = {(event.index, event.number): event for event in (*unwritten, *stored)}
+        return [found[place] for place in sorted(found, reverse=True) if place <= last][:limit]
 
     def _matching(
         self, wanted: TaskFilter, cursor: Cursor | None, fresh: list[tuple[int, Attempt]], above: int

@@ -7,7 +7,6 @@ from msgspec.structs import asdict
 
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.errors import ErrorsQuery, get_errors
-from oncekeeper.node.http.queues import get_queues
 from oncekeeper.node.http.requests import LocalQuery
 from oncekeeper.node.http.status import get_status
 from oncekeeper.node.http.suspects import SuspectsQuery, get_suspects
@@ -21,6 +20,7 @@ from oncekeeper.node.operations.needs import (
     SuspectList,
     needs,
 )
+from oncekeeper.node.operations.queues import list_queues
 
 
 class NeedRow(Need, frozen=True):
@@ -38,11 +38,11 @@ async def get_attention(node: NodeApi) -> AttentionAnswer:
     milliseconds ago.
     """
     status = msgspec.convert(await get_status(node, LocalQuery()), Status, from_attributes=True)
-    queues = msgspec.convert(await get_queues(node, LocalQuery()), Queues, from_attributes=True).queues
+    queues = msgspec.convert(await list_queues(node, counts=False), Queues, from_attributes=True).queues
     suspects, causes = SuspectList(), Causes()
     if status.held:
         suspects = msgspec.convert(
-            await get_suspects(node, SuspectsQuery()), SuspectList, from_attributes=True
+            await get_suspects(node, SuspectsQuery(limit=1000)), SuspectList, from_attributes=True
         )
     if status.tasks["dead"]:
         found = await get_errors(node, ErrorsQuery(hours=CAUSE_HOURS))

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
+from msgspec import Meta
 from msgspec.structs import asdict, fields
 
-from oncekeeper.node.api import NodeApi
+from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import ActBody, LocalQuery, Text
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.queue_limits import WantedLimit, as_declared, put_limit
-from oncekeeper.node.operations.queues import LimitAnswer, QueuesAnswer, list_queues, shown_limit
+from oncekeeper.node.operations.queues import (
+    LimitAnswer,
+    QueuesAnswer,
+    list_queues,
+    meant_instead,
+    shown_limit,
+)
 from oncekeeper.node.operations.skip_partition import skip_partition
 from oncekeeper.raft.ledger.commands import PutQueue
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
@@ -20,29 +27,42 @@ from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 async def get_queues(node: NodeApi, query: LocalQuery) -> QueuesAnswer:
     """Queues
 
-    Lists the queues that a handler names, or that were ever paused. You may also submit to any other name.
+    Lists the queues that a handler names, that have tasks, or that were ever paused. You may submit to any name.
     """
     return await list_queues(node, query.local)
+
+
+class PauseBody(ActBody):
+    only_known: Annotated[bool, Meta(description="404 if no handler, limit or task has this queue")] = False
 
 
 class PausedAnswer(msgspec.Struct):
     queue: str
     paused: bool
+    known: Annotated[bool, Meta(description="false: no handler, limit or task has this queue")] = True
+    similar: Annotated[list[str], Meta(description="if it is not known: queues with similar names")] = []
 
 
-async def post_pause(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
+async def post_pause(node: NodeApi, queue: str, body: PauseBody) -> PausedAnswer:
     """Pause a queue
 
-    Running tasks continue, and no others start.
+    Running tasks continue, and no others start. You can pause a queue before its first task.
     """
-    await propose_one(node, PutQueue(queue, True, body.name()), "the change")
-    return PausedAnswer(queue, True)
+    return await _put_queue(node, queue, True, body)
 
 
-async def post_resume(node: NodeApi, queue: str, body: ActBody) -> PausedAnswer:
+async def post_resume(node: NodeApi, queue: str, body: PauseBody) -> PausedAnswer:
     """Resume a paused queue"""
-    await propose_one(node, PutQueue(queue, False, body.name()), "the change")
-    return PausedAnswer(queue, False)
+    return await _put_queue(node, queue, False, body)
+
+
+async def _put_queue(node: NodeApi, queue: str, paused: bool, body: PauseBody) -> PausedAnswer:
+    similar = await meant_instead(node, queue)
+    if similar is not None and body.only_known and not node.ledger.paused(queue):
+        hint = f"; did you mean {similar[0]!r}?" if similar else ""
+        raise ApiError(404, f"no handler or task has the queue {queue!r}{hint}", "queue", similar=similar)
+    await propose_one(node, PutQueue(queue, paused, body.name()), "the change")
+    return PausedAnswer(queue, paused, similar is None, similar or [])
 
 
 class LimitBody(ActBody, kw_only=True):

@@ -9,14 +9,15 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from oncekeeper.node.api import NodeApi
+from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.history.model import (
     Page,
 )
-from oncekeeper.node.http.requests import After, EpochMs, LocalQuery, Text
+from oncekeeper.node.http.requests import After, EpochMs, LocalQuery, Query, Text
+from oncekeeper.node.operations.attempts import ASKED_MAX, AttemptsAnswer, own_attempts
 from oncekeeper.node.operations.search import search
 from oncekeeper.node.operations.search_history import own_page
-from oncekeeper.node.operations.texts import State
+from oncekeeper.node.operations.texts import State, read_id
 from oncekeeper.node.operations.wanted_tasks import TasksAnswer, WantedTasks
 
 
@@ -50,10 +51,12 @@ class TasksQuery(LocalQuery):
 async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> TasksAnswer | Page:
     """Find tasks
 
-    For executed tasks, and without `state`, the newest come first. Continue while there is a `next`, even after an
-    empty page.
+    Tasks that have ended come newest first. Without `state`, it finds the tasks that have had an attempt. Continue
+    while there is a `next`, even after an empty page.
     """
     wanted = msgspec.convert(query, WantedTasks, from_attributes=True)
+    if query.uncopied and not query.local:
+        raise ApiError(400, "uncopied: needs local=1", "uncopied")
     if query.local:
         return await asyncio.to_thread(own_page, node, wanted, wanted.after)
 
@@ -66,3 +69,12 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
         return str(request.rel_url.with_query({**same, "local": "1", "after": after}))
 
     return await search(node, wanted, path)
+
+
+class AttemptsQuery(Query):
+    ids: Annotated[str, Meta(max_length=34 * ASKED_MAX, description="separated by commas")] = ""
+
+
+async def get_attempts(node: NodeApi, query: AttemptsQuery) -> AttemptsAnswer:
+    """Between nodes: the attempts of these tasks on this node"""
+    return await own_attempts(node, [read_id(text, "ids") for text in query.ids.split(",") if text])

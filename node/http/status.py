@@ -21,10 +21,11 @@ from oncekeeper.node.operations.status import StatusAnswer, cluster_status, own_
 async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalStatus:
     """Tasks by state
 
-    Each partition's owner reports its counts. Without a report, all uncommitted tasks of the partition count as
-    waiting. `idle` is true if all partitions were reported, and at one moment after the request no task was
-    waiting, delayed, running or in an outbox. There may still be suspects; `held` counts those that wait for a
-    person. `fresh` is false without a quorum.
+    `paused` and `dependent` count those of the waiting tasks that wait for their queue, or for other tasks.
+    `estimated`: there are too many to count them one by one, so unread tasks count as waiting. `idle` is true if
+    all partitions were reported, and at one moment after the request no task was waiting, delayed, running or in
+    an outbox. There may still be suspects; `held` counts those that wait for a person.
+    `fresh` is false without a quorum.
     """
     return await own_report(node) if query.local else await cluster_status(node)
 

@@ -12,11 +12,12 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, NodeApi
-from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query
+from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
 from oncekeeper.node.operations.suspects import SuspectsAnswer, list_suspects
 from oncekeeper.node.operations.texts import read_id
+from oncekeeper.node.operations.wanted_tasks import WantedTasks
 from oncekeeper.raft.ledger.commands import Verdict
 
 RULED_MAX = 4_000  # of one request; each may need a command of its own, and a proposal has room for 4,096
@@ -26,14 +27,16 @@ CHECKED_MAX = 100  # of one request; each is a call of the application's code
 class SuspectsQuery(Query):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     after: After = ""
+    queue: Annotated[Text, Meta(description="only this queue")] = ""
+    handler: Annotated[Text, Meta(description="only this handler")] = ""
 
 
 async def get_suspects(node: NodeApi, query: SuspectsQuery) -> SuspectsAnswer:
     """Tasks in doubt
 
-    In the order of their ids.
+    In the order of their ids. Continue while there is a `next`, even after an empty page.
     """
-    return await list_suspects(node, query.limit, query.after)
+    return await list_suspects(node, msgspec.convert(query, WantedTasks, from_attributes=True))
 
 
 Fences = Annotated[list[int], Meta(description="of each id the one that the list of suspects shows")]

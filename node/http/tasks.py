@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Annotated, Any
 
@@ -13,11 +13,13 @@ from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import ApiError, NodeApi, fresh
+from oncekeeper.node.api import ApiError, Faults, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.http.requests import ROLE, ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
+from oncekeeper.node.operations.attempts import doubt_of, last_failure
 from oncekeeper.node.operations.before import Branch, tree_of
+from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
@@ -44,6 +46,11 @@ class LeftOut(msgspec.Struct):
     start: str
 
 
+WaitedMs = Annotated[
+    int | None, Meta(description="since the task was submitted or due, or its previous attempt had ended")
+]
+
+
 class AttemptRow(msgspec.Struct, kw_only=True):
     attempt: int
     fence: int
@@ -57,7 +64,17 @@ class AttemptRow(msgspec.Struct, kw_only=True):
     error_class: Annotated[str | None, Meta(description="the full path of the exception's class")]
     trace: str | None
     cause: Annotated[str | None, Meta(description="of a failure, as in /v1/errors")]
+    waited_ms: WaitedMs = None
     result_left_out: LeftOut | UnsetType = UNSET
+
+
+class RunningRow(msgspec.Struct):
+    """The attempt that has not ended yet."""
+
+    attempt: int
+    fence: int
+    node: str
+    claimed: str | None
 
 
 class EventRow(msgspec.Struct, kw_only=True):
@@ -103,6 +120,14 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     stale: bool
     state_name: Annotated[str, Meta(description='for people, such as "retrying" or "in doubt"')] = ""
     summary: Annotated[list[str], Meta(description="its state and the cause, in four lines at most")] = []
+    faults: Faults = {}
+    running: RunningRow | None = None
+    error: Annotated[
+        str | None, Meta(description="of the last attempt that failed, unless it is executed")
+    ] = None
+    doubt: Annotated[str | None, Meta(description="why it is unknown whether it took effect")] = None
+    limits: Annotated[tuple[TaskLimit, ...], Meta(description="those that hold for it, if it waits")] = ()
+    waited_ms: WaitedMs = None
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -146,7 +171,7 @@ def for_submitter(whole: TaskAnswer, has_keys: bool) -> TaskAnswer:
         priority=whole.priority, traceparent=None, due=whole.due, submitted=whole.submitted, submitted_by=None,
         attempt=whole.attempt, fence=whole.fence, node=whole.node, due_in_ms=whole.due_in_ms, held=whole.held,
         log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
-        unreachable=whole.unreachable, stale=whole.stale,
+        unreachable=whole.unreachable, running=whole.running, stale=whole.stale,
     )  # fmt: skip
 
 
@@ -174,6 +199,11 @@ def view(facts: why.Facts) -> TaskAnswer:
     batch, standing = facts.batch, facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
+    failure = last_failure(facts.attempts) if facts.state != "executed" else None
+    running = None
+    if facts.state == "running":
+        running = RunningRow(standing.attempt, standing.fence, standing.node, when(facts.claimed_ms))
+    waits_until_ms = {"waiting": facts.now_ms, "running": facts.claimed_ms}.get(facts.state, 0)
     return TaskAnswer(
         id=id_text(facts.id), state=facts.state, queue=facts.queue or None, handler=handler or None,
         key=facts.key or None, body=msgspec.Raw(batch.bodies[0]) if batch is not None else None,
@@ -184,22 +214,35 @@ def view(facts: why.Facts) -> TaskAnswer:
         attempt=standing.attempt or None, fence=standing.fence or None, node=standing.node or None,
         due_in_ms=facts.due_in_ms, held=bool(standing.held_by), log=facts.places,
         aside=Parked(facts.parked, facts.parked_reason) if facts.parked else None,
-        attempts=[_attempt_row(attempt) for attempt in facts.attempts],
+        attempts=[_attempt_row(facts, attempt) for attempt in facts.attempts],
         events=[_event_row(event) for event in facts.events],
         progress=facts.progress,
         unreachable=facts.unreachable,
         stale=facts.stale,
         state_name=state_name(shown_state(facts)), summary=summary(facts),
+        faults=facts.faults, running=running, error=failure.error if failure else None,
+        doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits,
+        waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
     )  # fmt: skip
 
 
-def _attempt_row(attempt: Attempt) -> AttemptRow:
+def _waited_ms(facts: why.Facts, until_ms: int, before: Sequence[Attempt]) -> int | None:
+    """``before``: the attempts that had ended by then."""
+    # After a reschedule, the message may name a time that is later than the start.
+    due_ms = facts.due_ms if facts.due_ms <= until_ms else 0
+    since_ms = max(facts.submitted_ms, due_ms, *(each.ended_ms for each in before))
+    return max(0, until_ms - since_ms) if since_ms and until_ms else None
+
+
+def _attempt_row(facts: why.Facts, attempt: Attempt) -> AttemptRow:
+    before = [each for each in facts.attempts if each.fence < attempt.fence]
     return AttemptRow(
         attempt=attempt.attempt, fence=attempt.fence, node=attempt.node, claimed=when(attempt.claimed_ms),
         started=when(attempt.started_ms), ended=when(attempt.ended_ms), ending=attempt.ending.name.lower(),
         result=msgspec.Raw(attempt.results[0]) if attempt.results else None, error=attempt.error or None,
         error_class=error_class(attempt.error, attempt.trace),
         trace=attempt.trace or None, cause=attempt.cause.id if attempt.cause is not None else None,
+        waited_ms=_waited_ms(facts, attempt.started_ms or attempt.claimed_ms, before),
     )  # fmt: skip
 
 

@@ -5,12 +5,11 @@ All functions with a ``log`` run in the log's thread.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId, parse_id
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
@@ -90,11 +89,6 @@ def _without_number(batch: TaskBatch) -> TaskBatch:
     """Clears a due time that is only a marker (``has_no_time``). On Kafka the message has the due time of its
     row, even if that is such a marker."""
     return msgspec.structs.replace(batch, due_ms=0) if has_no_time(batch.due_ms) else batch
-
-
-def those_stored(log: TaskLog, ids: Iterable[str]) -> set[str]:
-    """Those of ``ids`` (as people write them) that are in the store."""
-    return {each for each in ids if stored_due_ms(log, parse_id(each))}
 
 
 def stored_places(log: TaskLog, task_id: TaskId) -> list[LogPosition]:

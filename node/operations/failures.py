@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.model import GAVE_UP, Attempt, CauseHour, TaskFilter
 from oncekeeper.node.operations.lookup import is_dead_since
 from oncekeeper.node.operations.texts import when
@@ -54,6 +54,7 @@ class CauseRow(msgspec.Struct, kw_only=True):
 class ErrorsAnswer(msgspec.Struct):
     errors: list[CauseRow]
     unreachable: list[str]
+    faults: Faults = {}
 
 
 async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
@@ -64,7 +65,7 @@ async def failures(node: NodeApi, hours: int, limit: int) -> ErrorsAnswer:
     if sum(row.dead for row in rows) >= node.ledger.counts().dead:
         for row in rows:
             row.dead_more = False
-    return ErrorsAnswer(rows[:limit], sorted(silent))
+    return ErrorsAnswer(rows[:limit], sorted(silent), faults_of(silent))
 
 
 async def own_failures(node: NodeApi, hours: int) -> LocalCauses:

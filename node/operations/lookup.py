@@ -20,12 +20,14 @@ from oncekeeper.log.generation import generations_of
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, ResultLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
+from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
 from oncekeeper.node.operations import why
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
+from oncekeeper.node.operations.limits_of_task import limits_of
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
@@ -54,6 +56,7 @@ class TaskHistory(msgspec.Struct, frozen=True):
     events: tuple[RecordedEvent, ...] = ()
     now: str = ""  # a sentence: what the node does with the task now
     progress: TaskProgress | None = None
+    claimed_ms: int = 0  # if it runs on this node now
 
 
 class FoundResult(msgspec.Struct, frozen=True):
@@ -83,7 +86,7 @@ def true_due_ms(ledger: Ledger, task_id: TaskId, stored_ms: int) -> int:
     """Returns when a delayed task is due (epoch). The ledger's clock stands still while there is no majority, so a
     retry may be due later than its row in the store says."""
     standing = ledger.describe(task_id)
-    left_ms = standing.due_ms - ledger.now_ms if standing.why == "retry" else 0
+    left_ms = standing.due_ms - ledger.now_ms if standing.why in ("retry", "ruled") else 0
     due_ms = wall_ms() + left_ms
     return due_ms if left_ms > 0 and due_ms > stored_ms + LEDGER_LAG_MS else stored_ms
 
@@ -133,7 +136,9 @@ async def local_history(node: NodeApi, task_id: TaskId) -> TaskHistory:
         return tuple(node.records.attempts(task_id)), tuple(node.records.events(task_id))
 
     attempts, events = await asyncio.to_thread(recorded)  # it reads from the disk
-    return TaskHistory(attempts, events, node.where(task_id), node.progress(task_id))
+    return TaskHistory(
+        attempts, events, node.where(task_id), node.progress(task_id), node.claimed_ms(task_id)
+    )
 
 
 async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, str]]:
@@ -180,7 +185,9 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     state = state_of(node.ledger, task_id, in_log=batch is not None)
     is_timed = stored_ms and not has_no_time(stored_ms)
     due_ms = stored_ms if is_timed else (batch.due_ms if batch is not None else 0)
-    if state == "waiting" and standing.state in ("new", "waiting") and due_ms > wall_ms():
+    # If the task was made due earlier, its message still has the old time.
+    has_time = is_timed or (not stored_ms and batch is not None and is_delayed(batch))
+    if state == "waiting" and standing.state in ("new", "waiting") and has_time and due_ms > wall_ms():
         state = "delayed"
     if standing.state == "new" and is_forgotten_letter(places, parked, committed, stored_ms):
         state = "dead"
@@ -229,6 +236,11 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         recovery=await node.with_log(_recovery) if _was_suspected(events) else (0, 0),
         stale=not is_fresh,
         now_ms=wall_ms(),
+        faults=faults_of(silent),
+        claimed_ms=max(each.claimed_ms for each in (history, *histories)),
+        limits=limits_of(node.ledger, batch.queue, handler)
+        if batch is not None and state == "waiting"
+        else (),
         progress=next((each.progress for each in (history, *histories) if each.progress), None),
     )
 

@@ -12,10 +12,9 @@ from typing import Any
 
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import rss_bytes
-from oncekeeper.log.delay_port import delays_of
-from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LocalStatus, NodeApi
+from oncekeeper.node.operations.backlog import backlogs, positions_of, total
 from oncekeeper.node.operations.disks import disks
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.served_queues import unserved_queues
@@ -34,7 +33,7 @@ async def gather(node: NodeApi) -> Found:
     status = node.local_status()
     now_ms = wall_ms()
     try:
-        backlog = await node.with_log(lambda log: _backlog(log, status))
+        backlog = await _backlog(node, status)
     except LogUnusable:
         backlog = {}  # the other metrics are needed even more now
     oldest = await oldest_waiting(node, now_ms)
@@ -52,25 +51,17 @@ async def gather(node: NodeApi) -> Found:
     }
 
 
-def _backlog(log: TaskLog, status: LocalStatus) -> Found:
-    """Returns the counts of tasks in this node's partitions. Runs in the log's thread."""
-    delays = delays_of(log)
-    stored, paused = (delays.counts(), delays.paused_counts()) if delays is not None else ({}, {})
-    ends = log.ends()
-    waiting = of_paused = delayed = 0
-    for view in status.partitions:
-        number = view.partition
-        unread = max(0, ends.get(number, 0) - view.frontier)
-        in_store = max(0, stored.get(number, 0) - view.in_hand)
-        held_back = min(in_store, paused.get(number, 0))
-        waiting += view.waiting + unread
-        of_paused += held_back
-        delayed += view.delayed + in_store - held_back
+async def _backlog(node: NodeApi, status: LocalStatus) -> Found:
+    """Returns the counts of tasks in this node's partitions."""
+    at = await node.with_log(positions_of)
+    found, _ = await backlogs(node, {view.partition: view for view in status.partitions}, at)
+    whole = total(found)
     return {
-        "tasks_appended_total": sum(ends.values()),
-        "tasks_waiting": waiting,
-        "tasks_paused": of_paused,
-        "tasks_delayed": delayed,
+        "tasks_appended_total": sum(at.ends.values()),
+        "tasks_waiting": whole.waiting - whole.paused - whole.dependent,
+        "tasks_paused": whole.paused,
+        "tasks_dependent": whole.dependent,
+        "tasks_delayed": whole.delayed,
     }
 
 

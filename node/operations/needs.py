@@ -39,6 +39,7 @@ class Status(msgspec.Struct, frozen=True):
     voters: tuple[str, ...] = ()
     """Empty in an answer of release 107214b7."""
     stuck: tuple[Stall, ...] = ()
+    faults: dict[str, str] = {}
 
 
 class SuspectSummary(msgspec.Struct, frozen=True):
@@ -181,9 +182,12 @@ def needs(
             detail = f"It has {counted(queue.running, 'running task')}."
             yield Need("late", title, detail, 1, queue.oldest_ms_ago, queue.queue)
     for name in status.unreachable:
-        yield Need(
-            "node", f"{name} does not answer", "Check that its machine and its supervisor are running."
-        )
+        if fault := status.faults.get(name):
+            yield Need("node", f"{name} answers with an error", f"It runs, but {fault}.")
+        else:
+            yield Need(
+                "node", f"{name} does not answer", "Check that its machine and its supervisor are running."
+            )
     for node in status.nodes:
         for note in node.notes:
             # Each is a need of its own. If all were one, nobody would hear of a second trouble of the node.

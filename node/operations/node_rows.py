@@ -13,10 +13,12 @@ from msgspec.structs import asdict, fields
 
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
+    Faults,
     LocalStatus,
     NodeApi,
     NodeIdentity,
     ask_all,
+    faults_of,
 )
 from oncekeeper.node.cluster.build import installed_build
 from oncekeeper.node.cluster.locks import RESTART_LOCK, is_held
@@ -82,6 +84,7 @@ class NodesAnswer(msgspec.Struct):
     nodes: list[NodeRow]
     sessions: dict[str, SessionRow]
     unreachable: list[str]
+    faults: Faults = {}
 
 
 async def all_nodes(node: NodeApi, refused: Counter[str]) -> NodesAnswer:
@@ -99,4 +102,4 @@ async def all_nodes(node: NodeApi, refused: Counter[str]) -> NodesAnswer:
         session.node: SessionRow(number, session.incarnation, session.consumes)
         for number, session in sorted(node.ledger.sessions.items())
     }
-    return NodesAnswer([rows[name] for name in sorted(rows)], sessions, sorted(silent))
+    return NodesAnswer([rows[name] for name in sorted(rows)], sessions, sorted(silent), faults_of(silent))

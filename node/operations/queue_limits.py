@@ -33,11 +33,15 @@ class WantedLimit(msgspec.Struct, frozen=True):
 def known_queues(node: NodeApi) -> set[str]:
     """Returns the queues that the application or a person has named. Tasks may be submitted to any other name,
     too."""
+    return named_queues(node).union(node.ledger.queues)
+
+
+def named_queues(node: NodeApi) -> set[str]:
+    """Does ``known_queues`` without those that were only paused, because such a name may be a typing error."""
     limits = (scope.partition(":") for scope in node.ledger.limits.by_scope)
     return {
         "default",
         *declared_queues(node.handlers),
-        *node.ledger.queues,
         *(name for kind, _, name in limits if kind == "queue"),
     }
 

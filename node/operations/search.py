@@ -7,7 +7,9 @@
     dead                        among the parked tasks; the ledger tells which are still dead
     cancelled                   in this node's record of the ledger's decisions
     executed, or no state       in the work histories of all nodes, or in PostgreSQL, newest first
-    any, with a cause           also in the histories, because only they know causes
+    any, with a cause or error  also in the histories, unless the row of a task has an error of its own
+
+Each source applies all filters. A filter that cannot be applied is refused, because people act on what they find.
 
 A page ends after a number of tasks looked at, not only after a number of tasks found. So a page may be short
 or empty and still have a ``next``. There are no more tasks only if ``next`` is null.
@@ -15,77 +17,105 @@ or empty and still have a ``next``. There are no more tasks only if ``next`` is 
 
 from __future__ import annotations
 
-import asyncio
+import msgspec
 
-from oncekeeper.dedup.ids import id_text
+from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.message.envelope import decode_task
-from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.node.operations.lookup import (
-    BROUGHT_BACK,
-)
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.api import ApiError, NodeApi, faults_of, fresh
+from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.operations.lookup import BROUGHT_BACK
+from oncekeeper.node.operations.search_decided import of_cancelled
 from oncekeeper.node.operations.search_history import PagePath, of_files, of_history
 from oncekeeper.node.operations.search_waiting import of_store_and_log
-from oncekeeper.node.operations.suspects import suspects_page
+from oncekeeper.node.operations.suspects import find_suspects
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
+from oncekeeper.text.words import state_name
 
-CANCELLED_MAX = 1000  # decisions to look at
+DEAD_CURSOR = "before."
+DEAD_LOOKED_AT = 500
+"""How many dead letters a filtered search looks at for one page, at least."""
 
 
 async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAnswer:
-    """Returns one page."""
+    """Returns one page. Raises ApiError 400 for a filter that cannot be applied."""
+    if wanted.due_before and (wanted.state != "delayed" or wanted.cause or wanted.error):
+        raise ApiError(
+            400, "due_before: needs state=delayed, and takes neither error nor cause", "due_before"
+        )
     silent: dict[str, str] = {}
-    if not (wanted.after or wanted.cause or wanted.state in ("executed", "")):
+    has_own_error = wanted.state in ("dead", "suspect", "blocked")
+    is_history = wanted.state in ("executed", "") or wanted.cause or (wanted.error and not has_own_error)
+    if not (wanted.after or is_history):
         await fresh(node)  # a search of the histories does this when it has their pages
     if wanted.cause and wanted.state == "dead":
         # Not from PostgreSQL, so that these tasks can be retried while it is away.
         rows, following, silent = await of_files(node, path, wanted, wanted.after)
-    elif wanted.cause:
+    elif is_history:
         rows, following, silent = await of_history(node, path, wanted)
-    elif wanted.state in ("waiting", "delayed", "running", "blocked"):
-        rows, following = await of_store_and_log(node, wanted)
     elif wanted.state == "suspect":
-        rows, following = _of_suspects(node, wanted)
+        rows, following = await _of_suspects(node, wanted)
     elif wanted.state == "dead":
         rows, following = await _of_parked(node, wanted)
     elif wanted.state == "cancelled":
-        rows, following = await _of_cancelled(node, wanted)
+        rows, following = await of_cancelled(node, wanted)
     else:
-        rows, following, silent = await of_history(node, path, wanted)
-    return TasksAnswer(rows, following, sorted(silent))
+        rows, following = await of_store_and_log(node, wanted)
+    for row in rows:
+        row.state_name = state_name(row.state_name or _shown_state(node, row))
+    return TasksAnswer(rows, following, sorted(silent), faults_of(silent))
 
 
-def _of_suspects(node: NodeApi, wanted: WantedTasks) -> Found:
-    found, following = suspects_page(node, wanted.limit, wanted.after)
-    rows = []
-    for one in found:
-        reason = one.reason or f"the claim of node {one.node} was lost: {one.why}"
-        rows.append(TaskRow(one.id, "suspect", attempt=one.attempt, node=one.node, error=reason))
-    return rows, following
+def _shown_state(node: NodeApi, row: TaskRow) -> str:
+    if row.state == "delayed" and node.ledger.describe(parse_id(row.id)).why == "retry":
+        return "retrying"
+    return "paused" if row.state == "waiting" and node.ledger.paused(row.queue or "") else row.state
+
+
+async def _of_suspects(node: NodeApi, wanted: WantedTasks) -> Found:
+    found, following = await find_suspects(node, wanted)
+    now_ms = wall_ms()
+    return [
+        TaskRow(
+            one.id, "suspect", one.queue, one.handler, one.attempt, one.node,
+            ended=when(now_ms - one.since_ms_ago), error=one.doubt,
+        )
+        for one in found
+    ], following  # fmt: skip
 
 
 async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
-    after = wanted.cursor().row
-    page = await node.with_log(lambda log: log.parked("dead", after, wanted.limit))
-    rows = []
-    for _, task in page:
+    """Newest first."""
+    before = 1 << 62
+    if wanted.after:
+        if not wanted.after.startswith(DEAD_CURSOR):
+            raise NoCursor(wanted.after)
+        before = msgspec.structs.replace(wanted, after=wanted.after.removeprefix(DEAD_CURSOR)).cursor().row
+    is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
+    limit = max(wanted.limit, DEAD_LOOKED_AT) if is_filtered else wanted.limit
+    page = await node.with_log(lambda log: log.parked_before("dead", before, limit))
+    rows: list[TaskRow] = []
+    for place, task in page:
         standing = node.ledger.describe(task.id)
         queue, handler = _names(task)
         if (
             _is_dead(standing.state, task)
             and wanted.fits(queue, handler)
             and wanted.fits_time(task.at_ms)
-            and wanted.error.casefold() in task.reason.casefold()
+            and wanted.fits_error(task.reason)
         ):
+            if len(rows) == wanted.limit:
+                return rows, f"{DEAD_CURSOR}{place + 1}.0"
             row = TaskRow(id_text(task.id), "dead", queue or None, handler or None)
             row.attempt = standing.attempt if standing.state == "dead" else None
             row.ended, row.error = when(task.at_ms), task.reason
             rows.append(row)
     # Compare with half of PAGE_BYTES, because the log counts the bytes of encrypted tasks, which are longer.
-    is_full = len(page) == wanted.limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2
-    return rows, f"{page[-1][0]}.0" if is_full else None
+    is_full = len(page) == limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2
+    return rows, f"{DEAD_CURSOR}{page[-1][0]}.0" if is_full else None
 
 
 def _is_dead(state: str, task: ParkedTask) -> bool:
@@ -101,19 +131,3 @@ def _names(task: ParkedTask) -> tuple[str, str]:
     except InvalidTask:
         return "", ""  # the task was parked because it cannot be decoded
     return batch.queue, batch.handler
-
-
-async def _of_cancelled(node: NodeApi, wanted: WantedTasks) -> Found:
-    """The newest cancelled tasks. There are no further pages."""
-    events = await asyncio.to_thread(node.records.cancelled, CANCELLED_MAX)
-    rows: dict[str, TaskRow] = {}
-    for event in events:
-        if not wanted.fits_time(event.at_ms):
-            continue
-        for task_id in event.ids:
-            if len(rows) == wanted.limit:
-                return list(rows.values()), None
-            if node.ledger.describe(task_id).state == "cancelled":
-                row = TaskRow(id_text(task_id), "cancelled", ended=when(event.at_ms))
-                rows.setdefault(row.id, row)
-    return list(rows.values()), None

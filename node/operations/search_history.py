@@ -4,31 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from oncekeeper.dedup.ids import id_text
+from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
     Ending,
+    EventKind,
     HistoryAway,
     NoCursor,
     Page,
     SearchTooLong,
     TaskFilter,
 )
+from oncekeeper.node.operations.attempts import attempts_of
 from oncekeeper.node.operations.lookup import (
     DATABASE,
     ended_as,
     is_dead_since,
     state_of,
 )
+from oncekeeper.node.operations.search_decided import executed_by_evidence
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, WantedTasks
 
@@ -40,10 +43,13 @@ PagePath = Callable[[str, bool], str]
 """Returns the path at which another node serves its own page of this search. The arguments are the cursor, and
 whether to search only the rows that are not in PostgreSQL yet."""
 
+EVIDENCE = "!"
+"""In a cursor, this stands for the tasks that count as executed after a doubt. No node has such a name."""
+
 
 def _filter(wanted: WantedTasks) -> TaskFilter:
     endings: tuple[Ending, ...] = ()
-    if wanted.cause:
+    if wanted.cause or wanted.error:
         endings = GAVE_UP if wanted.state == "dead" else ()
     elif wanted.state == "executed":
         endings = Ending.DONE, Ending.LAPSED
@@ -91,12 +97,21 @@ async def of_history(
 async def _of_database(
     node: NodeApi, database: HistoryDatabase, wanted: WantedTasks, after: str, limit: int
 ) -> Found:
+    place, _, of_evidence = after.partition(EVIDENCE)
     try:
-        page = await database.ask(database.search, _filter(wanted), limit, after or None)
+        page = await database.ask(database.search, _filter(wanted), limit, place or None)
     except SearchTooLong as error:
         raise ApiError(503, str(error)) from None
-    rows = _rows(node, wanted, page.attempts)
-    return rows, None if page.next is None else f"all~{page.next}"
+    pages, cursors = {DATABASE: page}, {DATABASE: place, EVIDENCE: of_evidence}
+    if _wants_all_executed(wanted):
+        pages[EVIDENCE] = await executed_by_evidence(node, wanted, of_evidence)
+    attempts, more = _merged(pages, cursors, limit)
+    following = f"all~{cursors[DATABASE]}{EVIDENCE}{cursors[EVIDENCE]}".removesuffix(EVIDENCE)
+    return await _rows(node, wanted, attempts), following if more else None
+
+
+def _wants_all_executed(wanted: WantedTasks) -> bool:
+    return wanted.state == "executed" and not (wanted.cause or wanted.error)
 
 
 async def of_files(
@@ -113,29 +128,65 @@ async def of_files(
     if not wanted.after:
         # Other nodes may have recorded ends that our ledger lacks yet. The cursors would pass these tasks unseen.
         await fresh(node)
-    # The merge takes a prefix of each node's page, so one cursor for each node is enough.
-    newest_first = heapq.merge(*(_entries(name, page) for name, page in pages.items()), key=itemgetter(0))
-    merged = list(islice(newest_first, wanted.limit))
-    for _, name, at in merged:
-        cursors[name] = pages[name].places[at]
-    more = len(merged) < sum(len(page.attempts) for page in pages.values()) or any(
-        page.next for page in pages.values()
-    )
+    if _wants_all_executed(wanted) and not uncopied:
+        pages[EVIDENCE] = await executed_by_evidence(node, wanted, cursors.get(EVIDENCE, ""))
+    attempts, more = _merged(pages, cursors, wanted.limit)
     following = ",".join(f"{name}:{place}" for name, place in sorted(cursors.items())) if more else None
-    return _rows(node, wanted, [pages[name].attempts[at] for _, name, at in merged]), following, silent
+    return await _rows(node, wanted, attempts), following, silent
 
 
-def _rows(node: NodeApi, wanted: WantedTasks, attempts: Iterable[Attempt]) -> list[TaskRow]:
-    """A row for each task, of its newest attempt."""
-    rows: dict[str, TaskRow] = {}
-    for attempt in attempts:
-        row = _attempt_row(node, attempt)
-        if wanted.state and row.state != wanted.state:
-            continue
+def _merged(pages: dict[str, Page], cursors: dict[str, str], limit: int) -> tuple[list[Attempt], bool]:
+    """Returns the newest attempts of all pages, and whether there are more. Moves ``cursors`` behind them.
+
+    It takes a prefix of each page, so one cursor for each is enough."""
+    left = {name: len(page.attempts) for name, page in pages.items()}
+    newest_first = heapq.merge(*(_entries(name, page) for name, page in pages.items()), key=itemgetter(0))
+    attempts: list[Attempt] = []
+    for _, name, at in islice(newest_first, limit):
+        if any(page.next and not left[source] for source, page in pages.items()):
+            break  # the next page of that source may have newer attempts than this one
+        attempts.append(pages[name].attempts[at])
+        cursors[name] = pages[name].places[at]
+        left[name] -= 1
+    cursors |= {name: page.next for name, page in pages.items() if page.next and not left[name]}
+    return attempts, any(left.values()) or any(page.next for page in pages.values())
+
+
+async def _rows(node: NodeApi, wanted: WantedTasks, attempts: Sequence[Attempt]) -> list[TaskRow]:
+    """Returns a row for each task, of its newest attempt that matches."""
+    found = [(attempt, _attempt_row(node, attempt)) for attempt in attempts]
+    found = [(attempt, row) for attempt, row in found if wanted.state in ("", row.state)]
+    others = [attempt for attempt, _ in found if attempt.ending is not Ending.DONE]
+    if wanted.state == "dead":
         # A task that was retried may have failed again, for another cause.
-        if wanted.state != "dead" or is_dead_since(node.ledger, next(iter(attempt.ids)), attempt.fence):
+        earlier = [each for each in others if not is_dead_since(node.ledger, _id(each), each.fence)]
+    elif _wants_all_executed(wanted):
+        earlier = await asyncio.to_thread(lambda: [each for each in others if _was_decided(node, each)])
+    else:
+        # The later attempt of a task may have been on an earlier page.
+        matches, all_of = _filter(wanted).matches, await attempts_of(node, list(set(map(_id, others))))
+        earlier = [
+            each
+            for each in others
+            if any(one.fence > each.fence and matches(one) for one in all_of[_id(each)])
+        ]
+    left_out = {(_id(each), each.fence, each.ending) for each in earlier}
+    rows: dict[str, TaskRow] = {}
+    for attempt, row in found:
+        if (_id(attempt), attempt.fence, attempt.ending) not in left_out:
             rows.setdefault(row.id, row)
     return list(rows.values())
+
+
+def _id(attempt: Attempt) -> TaskId:
+    return next(iter(attempt.ids))
+
+
+def _was_decided(node: NodeApi, attempt: Attempt) -> bool:
+    """Whether evidence has decided about this attempt. Then the task is listed with that decision, or with a later
+    attempt. Blocks on the disk."""
+    events = node.records.events(_id(attempt))
+    return any(event.kind is EventKind.RESOLVED and event.fence == attempt.fence for event in events)
 
 
 def _entries(name: str, page: Page) -> list[tuple[int, str, int]]:
@@ -143,12 +194,13 @@ def _entries(name: str, page: Page) -> list[tuple[int, str, int]]:
 
 
 def _attempt_row(node: NodeApi, attempt: Attempt) -> TaskRow:
-    task_id = next(iter(attempt.ids))
+    task_id = _id(attempt)
     state = state_of(node.ledger, task_id, in_log=False)
+    state = ended_as(attempt) if state == "unknown" else state
     return TaskRow(
-        id=id_text(task_id), state=ended_as(attempt) if state == "unknown" else state, queue=attempt.queue,
-        handler=attempt.handler, attempt=attempt.attempt, node=attempt.node, started=when(attempt.started_ms),
-        ended=when(attempt.ended_ms), error=attempt.error or None,
+        id=id_text(task_id), state=state, queue=attempt.queue or None,
+        handler=attempt.handler or None, attempt=attempt.attempt or None, node=attempt.node or None,
+        started=when(attempt.started_ms), ended=when(attempt.ended_ms), error=attempt.error or None,
     )  # fmt: skip
 
 

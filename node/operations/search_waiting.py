@@ -4,91 +4,100 @@ positions. The ledger tells the state of each task."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, has_no_time
-from oncekeeper.log.port import Fetched, TaskLog, bytes_of
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, delays_of, has_no_time
+from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.history.model import (
-    Cursor,
-)
+from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.history.model import Cursor
+from oncekeeper.node.operations.attempts import attempts_of, last_failure
 from oncekeeper.node.operations.before import blocked_by, forgotten_letters
+from oncekeeper.node.operations.census import due_ms_of, open_states
 from oncekeeper.node.operations.delayed_tasks import (
     CURSOR,
     PAUSED,
     DelayedCursor,
     delayed_page,
     parse_cursor,
-    those_stored,
+    stored_due_ms,
 )
-from oncekeeper.node.operations.lookup import (
-    true_due_ms,
-)
+from oncekeeper.node.operations.lookup import true_due_ms
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, WantedTasks
-from oncekeeper.raft.ledger.commands import Outcome
 
 LOOKED_AT_MAX = 20_000  # tasks of the log in one page
 LOOKED_AT_BYTES_MAX = 256 << 20  # of their bodies
 READ_BYTES_MAX = 4 << 20
+ROWS_LOOKED_AT = 1000
+"""Rows of the store in one page, if few of them may be wanted."""
+
+_Stored = dict[int, RunMap[bool]]
+"""For each partition, the offsets of the tasks that the store has."""
 
 
 async def of_store_and_log(node: NodeApi, wanted: WantedTasks) -> Found:
     """Returns first the tasks in the store of delayed tasks: those with a due time in due order, then those
-    of paused queues. After them come the tasks in the log after the committed positions."""
+    without one. After them come the tasks in the log after the committed positions."""
+    if wanted.state == "running" and not node.ledger.counts().claimed:
+        return [], None
+    found, following = await _page(node, wanted)
+    rows = list({row.id: row for row in found}.values())
+    tried = {parse_id(row.id): row for row in rows if _was_tried(node, parse_id(row.id))}
+    for task_id, attempts in (await attempts_of(node, list(tried))).items():
+        if failure := last_failure(attempts):
+            row = tried[task_id]
+            row.error, row.attempt = row.error or failure.error, row.attempt or failure.attempt
+    return rows, following
+
+
+def _was_tried(node: NodeApi, task_id: TaskId) -> bool:
+    return node.ledger.describe(task_id).attempt > 1
+
+
+async def _page(node: NodeApi, wanted: WantedTasks) -> Found:
     if wanted.after and not wanted.after.startswith(CURSOR):
-        return await _of_log_alone(node, wanted)
+        return await _of_log(node, wanted)
     rows, following = await _of_store(node, wanted)
     if following is not None:
         return rows, following
-    comes_to_paused = wanted.state in ("waiting", "blocked") and not has_no_time(
-        parse_cursor(wanted.after).after.due_ms
-    )
-    after = str(PAUSED) if comes_to_paused else "0.0"
+    # A row without a due time stays as it is while its task runs, or waits for a retry that comes soon.
+    may_be_untimed = wanted.state != "delayed" or node.ledger.counts().retrying
+    is_last = has_no_time(parse_cursor(wanted.after).after.due_ms) or not may_be_untimed
+    after = "0.0" if is_last else str(PAUSED)
     if len(rows) == wanted.limit:
         return rows, after
     rest = msgspec.structs.replace(wanted, after=after, limit=wanted.limit - len(rows))
-    more, following = await of_store_and_log(node, rest)
+    more, following = await _page(node, rest)
     return rows + more, following
-
-
-async def _of_log_alone(node: NodeApi, wanted: WantedTasks) -> Found:
-    """Leaves out tasks that are in the store too, because the committed position has not passed them yet."""
-    rows, following = await _of_log(node, wanted)
-    doubtful = [row.id for row in rows if row.due or wanted.state in ("delayed", "blocked")]
-    known = await node.with_log(lambda log: those_stored(log, doubtful)) if doubtful else set()
-    return [row for row in rows if row.id not in known], following
 
 
 async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
     begin = parse_cursor(wanted.after)
-    now_ms = wall_ms()
-    until_ms = (wanted.due_before or WHEN_RESUMED_MS) if wanted.state == "delayed" else now_ms
+    until_ms = (wanted.due_before or WHEN_RESUMED_MS - 1) if wanted.state == "delayed" else wall_ms()
+    takes_most = not (wanted.queue or wanted.handler or wanted.since or wanted.until)
     if has_no_time(begin.after.due_ms):
-        until_ms = 2 * WHEN_RESUMED_MS
-    rows_max = wanted.limit + 1
+        until_ms, takes_most = 2 * WHEN_RESUMED_MS, takes_most and wanted.state == "waiting"
+    rows_max = wanted.limit + 1 if takes_most else ROWS_LOOKED_AT
     found, following = await node.with_log(lambda log: delayed_page(log, until_ms, begin.after, rows_max))
     rows: list[TaskRow] = []
     cursor = begin
     forgotten = await _forgotten(node, wanted, (item for _, item in found if isinstance(item, Fetched)))
     for row, item in found:
-        if isinstance(item, Fetched) and _fits(node, wanted, item.batch, forgotten):
-            due_ms = item.batch.due_ms if has_no_time(row.due_ms) else row.due_ms
-            batch = msgspec.structs.replace(item.batch, due_ms=due_ms)
-            for at, task_id, state in _states(node, batch):
-                if (
-                    not _is_in(state, wanted.state)
-                    or at < cursor.skip
-                    or not wanted.fits_time(batch.submitted_ms)
-                ):
-                    continue
-                if len(rows) == wanted.limit:
-                    return rows, str(cursor._replace(skip=at))
-                rows.append(_waiting_row(node, task_id, state, batch, forgotten))
+        for at, task in (
+            _matching(node, wanted, item.batch, row, forgotten) if isinstance(item, Fetched) else ()
+        ):
+            if at < cursor.skip:
+                continue
+            if len(rows) == wanted.limit:
+                return rows, str(cursor._replace(skip=at))
+            rows.append(task)
         cursor = DelayedCursor(row, 0)
     return rows, str(DelayedCursor(following, 0)) if following is not None else None
 
@@ -98,92 +107,104 @@ async def _forgotten(node: NodeApi, wanted: WantedTasks, found: Iterable[Fetched
     return await forgotten_letters(node, (item.batch for item in found if wanted.state == "blocked"))
 
 
-def _fits(node: NodeApi, wanted: WantedTasks, batch: TaskBatch, forgotten: set[TaskId]) -> bool:
-    is_wanted = wanted.fits(batch.queue, batch.handler)
-    return is_wanted and (wanted.state != "blocked" or bool(blocked_by(node.ledger, batch, forgotten)))
-
-
-def _is_in(state: str, wanted: str) -> bool:
-    return state == ("waiting" if wanted == "blocked" else wanted)
-
-
-def _waiting_row(
-    node: NodeApi, task_id: TaskId, state: str, batch: TaskBatch, forgotten: set[TaskId]
-) -> TaskRow:
-    due_ms = true_due_ms(node.ledger, task_id, batch.due_ms) if batch.due_ms else 0
-    due, submitted = when(due_ms), when(batch.submitted_ms)
-    error = blocked_by(node.ledger, batch, forgotten) if state == "waiting" else ""
-    return TaskRow(
-        id=id_text(task_id), state=state, queue=batch.queue, handler=batch.handler, due=due,
-        submitted=submitted, error=error or None,
-    )  # fmt: skip
+def _matching(
+    node: NodeApi, wanted: WantedTasks, batch: TaskBatch, row: Delayed | None, forgotten: set[TaskId]
+) -> Iterator[tuple[int, TaskRow]]:
+    """Yields the wanted tasks of a batch, each with its position. ``row``: where the store has them, if it does."""
+    if not (wanted.fits(batch.queue, batch.handler) and wanted.fits_time(batch.submitted_ms)):
+        return
+    blocked = blocked_by(node.ledger, batch, forgotten) if wanted.state in ("waiting", "blocked") else ""
+    if wanted.state == "blocked" and not (blocked and wanted.fits_error(blocked)):
+        return
+    is_dependent = bool(batch.after) and look_before(node.ledger, batch).awaited is not None
+    stored_ms, end = due_ms_of(batch, row), 0
+    for count, state in open_states(node.ledger, batch.ids, stored_ms > wall_ms()):
+        end += count
+        if state != ("waiting" if wanted.state == "blocked" else wanted.state):
+            continue
+        for at, task_id in enumerate(batch.ids.part(end - count, count), end - count):
+            due_ms = true_due_ms(node.ledger, task_id, stored_ms)
+            if wanted.due_before and due_ms > wanted.due_before:
+                continue
+            task = TaskRow(id_text(task_id), state, batch.queue, batch.handler, due=when(due_ms))
+            task.submitted, task.error = when(batch.submitted_ms), blocked or None
+            if state == "waiting" and is_dependent:
+                task.state_name = "blocked"
+            elif state == "running":
+                standing = node.ledger.describe(task_id)
+                task.attempt, task.node = standing.attempt, standing.node
+            yield at, task
 
 
 async def _of_log(node: NodeApi, wanted: WantedTasks) -> Found:
+    """Leaves out tasks that are in the store too, because the committed position has not passed them yet."""
     start = wanted.cursor()
-    found, end = await node.with_log(lambda log: _read_on(log, start))
-    rows: list[TaskRow] = []
+    found, stored, following = await node.with_log(lambda log: _read_on(log, start))
     forgotten = await _forgotten(node, wanted, found)
-    for fetched in found:
-        batch = fetched.batch
-        if not _fits(node, wanted, batch, forgotten) or not wanted.fits_time(batch.submitted_ms):
-            continue
-        if wanted.due_before and not 0 < batch.due_ms <= wanted.due_before:
-            continue
-        for at, task_id, state in _states(node, batch):
-            if _is_in(state, wanted.state):
-                if len(rows) == wanted.limit:
-                    return rows, f"{fetched.partition}.{fetched.base + at}"
-                rows.append(_waiting_row(node, task_id, state, batch, forgotten))
-    return rows, end
+    matching = (
+        (Cursor(fetched.partition, fetched.base + at), task)
+        for fetched in found
+        for at, task in _matching(node, wanted, fetched.batch, None, forgotten)
+        if not stored[fetched.partition].get(fetched.base + at)
+    )
+    rows: dict[Cursor, TaskRow] = {}
+    for place, task in matching:
+        if len(rows) == wanted.limit:
+            following = f"{place.row}.{place.place}"
+            break
+        rows[place] = task
+    # A retry appends a task again, and Kafka stores a delayed task again if it is submitted again.
+    doubtful = {
+        place: parse_id(task.id)
+        for place, task in rows.items()
+        if task.due or task.id.startswith("k") or node.ledger.describe(parse_id(task.id)).state != "new"
+    }
+    copies = await node.with_log(partial(_copies, doubtful)) if doubtful else set()
+    return [task for place, task in rows.items() if place not in copies], following
 
 
-def _read_on(log: TaskLog, start: Cursor) -> tuple[list[Fetched], str | None]:
+def _copies(tasks: dict[Cursor, TaskId], log: TaskLog) -> set[Cursor]:
+    """Returns the places of those tasks that are listed at another place. Runs in the log's thread."""
+    if not isinstance(log, KeyedLog):
+        return {place for place, task_id in tasks.items() if stored_due_ms(log, task_id)}
+    copies, committed = set(), log.committed()
+    for place, task_id in tasks.items():
+        places = [Cursor(each.partition, each.offset) for each in log.find(task_id)]
+        is_listed_before = any(committed.get(each.row, 0) <= each.place for each in places if each < place)
+        if is_listed_before or (len(places) > 1 and stored_due_ms(log, task_id)):
+            copies.add(place)
+    return copies
+
+
+def _read_on(log: TaskLog, start: Cursor) -> tuple[list[Fetched], _Stored, str | None]:
     """Reads tasks after the committed positions, from ``start`` on, which is a partition and an offset. Returns
-    them, and where the next page begins.
+    them, which of them are in the store, and where the next page begins.
 
     Runs in the log's thread.
     """
     found: list[Fetched] = []
+    stored: _Stored = {}
     looked = size = 0
-    committed = log.committed()
+    committed, delays = log.committed(), delays_of(log)
+    having_rows = delays.counts() if delays is not None else {}
     for partition, end in sorted(log.ends().items()):
         offset = max(committed.get(partition, 0), start.place if partition == start.row else 0)
         if partition < start.row:
             continue
+        stored[partition] = RunMap()
         while offset < end:
             if looked >= LOOKED_AT_MAX or size >= LOOKED_AT_BYTES_MAX:
-                return found, f"{partition}.{offset}"
+                return found, stored, f"{partition}.{offset}"
             items = log.read(partition, offset, LOOKED_AT_MAX - looked, READ_BYTES_MAX)
             if not items:
                 break
+            if delays is not None and partition in having_rows:
+                for row in delays.standing(LogPosition(partition, offset, items[-1].end - offset)):
+                    stored[partition].set(Ids(((row.offset, row.count),)), True)
             for item in items:
                 if isinstance(item, Fetched):
                     found.append(msgspec.structs.replace(item, batch=item.batch.without_bodies()))
                 size += bytes_of(item)
                 looked += item.end - item.base
                 offset = item.end
-    return found, None
-
-
-_WORDS = {
-    Outcome.NEW: "waiting",
-    Outcome.UNALLOCATED: "waiting",  # the ledger here may be behind the log
-    Outcome.EARLY: "delayed",
-    Outcome.HELD: "running",
-}
-
-
-def _states(node: NodeApi, batch: TaskBatch) -> Iterator[tuple[int, TaskId, str]]:
-    """The index, id and state of each task. Neighbours mostly have one state, so the ledger is asked for
-    spans."""
-    not_due = batch.due_ms > wall_ms()
-    ids = iter(batch.ids)
-    at = 0
-    for span in node.ledger.classify(batch.ids):
-        state = _WORDS.get(span.outcome, "")
-        if state == "waiting" and not_due:
-            state = "delayed"
-        for _ in range(span.count):
-            yield at, next(ids), state
-            at += 1
+    return found, stored, None

@@ -19,7 +19,9 @@ The answer says "idle" only if it is true. This is why:
   sees what its tasks have put there. A row is deleted only after its task was appended, so a row that is gone by
   then has moved an end.
 
-If the log cannot be reached, the answer has only what the nodes report, with a note, and never says "idle".
+This proof uses the estimates of backlog.py, which count no task too few. The numbers in the answer are exact where
+that is cheap. If the log cannot be reached, the answer has only what the nodes report, with a note, and never
+says "idle".
 """
 
 from __future__ import annotations
@@ -27,16 +29,17 @@ from __future__ import annotations
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import delays_of
-from oncekeeper.log.port import LogByQueue, TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
+    Faults,
     LocalStatus,
     NodeApi,
     PartitionStatus,
     ask_all,
+    faults_of,
     fresh,
 )
+from oncekeeper.node.operations.backlog import OpenTasks, Positions, backlogs, estimate, positions_of, total
 from oncekeeper.node.operations.clocks import clock_notes
 from oncekeeper.node.operations.disks import status_with_disks
 from oncekeeper.node.operations.node_rows import NodeRow, node_row
@@ -97,6 +100,13 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """At least this many tasks are still in an outbox; null if it cannot be read. Busy nodes do not look."""
     stuck: list[Stall]
     """The tasks that will not move without a person, by cause."""
+    paused: int = 0
+    """Those of the waiting tasks that wait only for their queue to be resumed."""
+    dependent: int = 0
+    """Those of the waiting tasks that wait for other tasks."""
+    estimated: bool = False
+    """Whether there were too many tasks to count the waiting, delayed and running ones exactly."""
+    faults: Faults = {}
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -125,46 +135,48 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
     need_index = node.ledger.applied_index
     reports, silent = await _reports(node)
     in_outbox = [report.outbox for report in reports]
+    merged = merge(reports)
     # Read the positions after the reports: the proof above needs this order.
     try:
-        kept, paused, ends, committed, queues = await node.with_log(_positions)
+        at = await node.with_log(positions_of)
     except LogUnusable as error:
         # Show what the nodes report, and say what is wrong. A person may be asking just because of that.
         trouble = f"the task log cannot be asked: {error}"
         reports[0] = msgspec.structs.replace(reports[0], notes=(*reports[0].notes, trouble))
-        views = merge(reports).views
-        kept, paused, queues = {}, {}, {}
-        ends = {number: view.frontier for number, view in views.items()}
-        committed = {number: view.position for number, view in views.items()}
-        is_idle = False
+        ends = {number: view.frontier for number, view in merged.views.items()}
+        at, has_log = Positions(ends, {number: view.position for number, view in merged.views.items()}), False
     else:
-        is_idle = is_fresh
+        has_log = True
+    # If no node reports a partition, nothing above its committed position has been read.
+    unread = {p: PartitionStatus(p, at.committed.get(p, 0), at.committed.get(p, 0)) for p in sorted(at.ends)}
+    views = {p: merged.views.get(p, view) for p, view in unread.items()}
+    found, is_estimated = {p: estimate(view, at) for p, view in views.items()}, True
     counts = node.ledger.counts()
-    merged = merge(reports)
-    partitions = [
-        _partition(p, end, committed.get(p, 0), (kept.get(p, 0), paused.get(p, 0)), merged)
-        for p, end in sorted(ends.items())
-    ]
-    waiting_queues = {queues[row.partition] for row in partitions if row.waiting and row.partition in queues}
-    totals: dict[State, int] = {
-        name: sum(getattr(row, name) for row in partitions) for name in ("waiting", "delayed", "running")
-    }
-    # These tasks may run again, but no partition has them yet: they are parked,
-    # and will be appended to the log again.
-    totals["waiting"] += max(0, counts.retrying - totals["waiting"] - totals["delayed"])
     quiet = (
-        is_idle
+        is_fresh
+        and has_log
         and not merged.contested
-        and all(p in merged.views for p in ends)
+        and all(p in merged.views for p in at.ends)
         and all(owner.applied_index >= need_index for owner in merged.owners.values())
-        and not any(totals.values())
+        and not any(total(found))
+        and not counts.retrying
         and not counts.claimed
         and all(rows == 0 for rows in in_outbox)
         and not any(report.running for report in reports)
     )
+    if has_log:
+        found, is_estimated = await backlogs(node, views, at)
+        counts = node.ledger.counts()
+    partitions = [_partition(view, at, found[p], merged) for p, view in views.items()]
+    waiting_queues = {at.queues[p] for p, backlog in found.items() if backlog.waiting and p in at.queues}
+    whole = total(found)
+    # These tasks may run again, but no partition has them yet: they are parked,
+    # and will be appended to the log again.
+    parked = max(0, counts.retrying - whole.waiting - whole.delayed)
     return StatusAnswer(
         tasks={
-            **totals, "suspect": counts.suspect, "executed": counts.executed, "dead": counts.dead,
+            "waiting": whole.waiting + parked, "delayed": whole.delayed, "running": whole.running,
+            "suspect": counts.suspect, "executed": counts.executed, "dead": counts.dead,
             "cancelled": counts.cancelled,
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
@@ -175,40 +187,14 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         unserved_queues=unserved_queues(node, waiting_queues.union(*(report.unserved for report in reports))),
         outbox=max(filter(None, in_outbox), default=None if None in in_outbox else 0),
         stuck=by_cause(stall for report in reports for stall in report.stalls),
+        paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
     )  # fmt: skip
 
 
-_ByPartition = dict[int, int]
-
-
-def _positions(log: TaskLog) -> tuple[_ByPartition, _ByPartition, _ByPartition, _ByPartition, dict[int, str]]:
-    delays = delays_of(log)
-    kept, paused = (delays.counts(), delays.paused_counts()) if delays is not None else ({}, {})
-    ends = log.ends()
-    queues = {number: log.queue_of(number) for number in ends} if isinstance(log, LogByQueue) else {}
-    return kept, paused, ends, log.committed(), queues
-
-
-def _partition(
-    partition: int, end: int, committed: int, kept: tuple[int, int], merged: Merged
-) -> PartitionRow:
-    """Returns the row of one partition.
-
-    ``kept``: how many of its tasks are in the store of delayed tasks, and how many of these belong to paused
-    queues. The owner has loaded some of them (``in_hand``), and counts those itself.
-    """
-    view = merged.views.get(partition)
-    if view is None:
-        # No node reports this partition. All its tasks that are not committed count as waiting.
-        view = PartitionStatus(partition, committed, committed)
-        owner = None
-    else:
-        owner = merged.owners[partition].node
-    unread = max(0, end - view.frontier)
-    stored = max(0, kept[0] - view.in_hand)
-    paused = min(stored, kept[1])
+def _partition(view: PartitionStatus, at: Positions, backlog: OpenTasks, merged: Merged) -> PartitionRow:
+    number, owner = view.partition, merged.owners.get(view.partition)
     return PartitionRow(
-        partition=partition, owner=owner, position=view.position, committed=committed, frontier=view.frontier,
-        end=end, waiting=view.waiting + unread + paused, delayed=view.delayed + stored - paused,
-        running=view.running, suspect=view.suspect,
+        partition=number, owner=owner.node if owner else None, position=view.position,
+        committed=at.committed.get(number, 0), frontier=view.frontier, end=at.ends[number], waiting=backlog.waiting,
+        delayed=backlog.delayed, running=backlog.running, suspect=view.suspect,
     )  # fmt: skip

@@ -67,6 +67,10 @@ def summary(facts: Facts) -> list[str]:
     lines = [f"{name} is {in_state(shown_state(facts))}{more}.", *filter(None, lines)][:3]
     if facts.stale:
         lines.append("Most nodes are out of reach, so this may be out of date: oncekeeper attention")
+    elif facts.faults:
+        lines.append(
+            f"{with_and(list(facts.faults))} answered with an error, so something may be missing here."
+        )
     elif facts.unreachable:
         lines.append(f"{with_and(facts.unreachable)} did not answer, so something may be missing here.")
     return lines
@@ -189,6 +193,8 @@ def _waiting(facts: Facts) -> Iterator[str]:
         return
     if any(SliceState.ELSEWHERE.value in each for each in facts.now):
         usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"
+    elif facts.limits:  # a limit is free for a moment whenever a task ends
+        usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
     else:
         usual = "It starts when a worker is free, and the tasks before it in the queue have started."
     yield queue or facts.limit or _stuck(facts) or usual

@@ -8,10 +8,14 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
+from oncekeeper.node.operations.attempts import attempts_of, doubt_of
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.texts import read_id
+from oncekeeper.node.operations.wanted_tasks import WantedTasks
 
+LOOKED_AT = 200  # suspects that a filtered search looks at for one page, at least
 NAMED_AT_ONCE = 20  # messages to read at a time; the node's own work waits for the log's thread meanwhile
 
 
@@ -30,19 +34,45 @@ class SuspectRow(msgspec.Struct, kw_only=True):
     handler: str | None = None
     queue: str | None = None
     has_check: Annotated[bool, Meta(description="whether /v1/suspects/check can ask again")] = False
+    doubt: Annotated[str, Meta(description="why it is unknown whether the task took effect")] = ""
 
 
 class SuspectsAnswer(msgspec.Struct):
     suspects: list[SuspectRow]
     next: str | None
-    total: int
-    held: int
+    total: Annotated[int, Meta(description="of all queues and handlers")]
+    held: Annotated[int, Meta(description="those of `total` that wait for a person")]
     stale: bool
 
 
-async def list_suspects(node: NodeApi, limit: int, after: str) -> SuspectsAnswer:
+async def list_suspects(node: NodeApi, wanted: WantedTasks) -> SuspectsAnswer:
     is_fresh = await fresh(node)
-    rows, following = suspects_page(node, limit, after)
+    rows, following = await find_suspects(node, wanted)
+    counts = node.ledger.counts()
+    return SuspectsAnswer(rows, following, counts.suspect, counts.held, stale=not is_fresh)
+
+
+async def find_suspects(node: NodeApi, wanted: WantedTasks) -> tuple[list[SuspectRow], str | None]:
+    """Returns a page in the order of the ids, and where the next one begins."""
+    is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
+    now_ms = wall_ms()
+    rows, following = suspects_page(node, max(wanted.limit, LOOKED_AT if is_filtered else 0), wanted.after)
+    standings = {row.id: node.ledger.describe(parse_id(row.id)) for row in rows}
+    await _name(node, rows)
+    rows = [
+        row
+        for row in rows
+        if wanted.fits(row.queue or "", row.handler or "") and wanted.fits_time(now_ms - row.since_ms_ago)
+    ]
+    attempts = await attempts_of(node, [parse_id(row.id) for row in rows if row.why == "doubt"])
+    for row in rows:
+        row.doubt = doubt_of(standings[row.id], attempts.get(parse_id(row.id), ()))
+    rows = [row for row in rows if wanted.fits_error(row.doubt, row.reason or "")]
+    return rows[: wanted.limit], rows[wanted.limit - 1].id if len(rows) > wanted.limit else following
+
+
+async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
+    """Adds what the messages say."""
     for at in range(0, len(rows), NAMED_AT_ONCE):
         some = [parse_id(row.id) for row in rows[at : at + NAMED_AT_ONCE]]
         named = await node.with_log(lambda log, some=some: messages_of(log, some))  # type: ignore[misc]
@@ -53,8 +83,6 @@ async def list_suspects(node: NodeApi, limit: int, after: str) -> SuspectsAnswer
                 info = node.handlers.get(batch.handler)
                 row.has_check = row.held and info is not None and info.on_doubt == "check"
             row.reason = row.reason or reason
-    counts = node.ledger.counts()
-    return SuspectsAnswer(rows, following, counts.suspect, counts.held, stale=not is_fresh)
 
 
 def suspects_page(node: NodeApi, limit: int, after: str) -> tuple[list[SuspectRow], str | None]:

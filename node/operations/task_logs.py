@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.model import OutputLine
 from oncekeeper.node.operations.texts import when
 
@@ -33,6 +33,7 @@ class AttemptLogs(msgspec.Struct):
 class LogsAnswer(msgspec.Struct):
     attempts: list[AttemptLogs]
     unreachable: tuple[str, ...] = ()
+    faults: Faults = {}
 
 
 async def task_logs(node: NodeApi, task_id: TaskId, local: bool) -> LogsAnswer:
@@ -42,7 +43,7 @@ async def task_logs(node: NodeApi, task_id: TaskId, local: bool) -> LogsAnswer:
         return LogsAnswer(ours)
     answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}/logs?local=1", LogsAnswer)
     ours += [attempt for answer in answers.values() for attempt in answer.attempts]
-    return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)))
+    return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)), faults_of(silent))
 
 
 async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-import msgspec
+from typing import Annotated
 
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.node.api import Faults
 from oncekeeper.node.history.model import (
     Cursor,
 )
@@ -30,6 +34,9 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     def fits_time(self, at_ms: int) -> bool:
         return at_ms >= self.since and (not self.until or at_ms < self.until)
 
+    def fits_error(self, *texts: str) -> bool:
+        return not self.error or any(self.error.casefold() in text.casefold() for text in texts)
+
     def cursor(self) -> Cursor:
         """Returns ``after`` as a place in the log. Raises NoCursor."""
         return Cursor.parse(self.after) if self.after else Cursor(0, 0)
@@ -49,12 +56,14 @@ class TaskRow(msgspec.Struct):
     started: str | None = None
     ended: str | None = None
     error: str | None = None
+    state_name: Annotated[str, Meta(description='for people, such as "retrying" or "in doubt"')] = ""
 
 
 class TasksAnswer(msgspec.Struct):
     tasks: list[TaskRow]
     next: str | None
     unreachable: list[str]
+    faults: Faults = {}
 
 
 Found = tuple[list[TaskRow], str | None]

@@ -19,6 +19,7 @@ from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import in_state, span_text, with_and
@@ -80,6 +81,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     stale: bool = False  # the ledger may be out of date
     progress: TaskProgress | None = None  # what the running task has reported
     now_ms: int = 0
+    faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
+    claimed_ms: int = 0  # of the attempt that runs now
+    limits: tuple[TaskLimit, ...] = ()  # if it waits
 
 
 STUCK = "finds that it is stuck. "
@@ -116,8 +120,9 @@ def story(facts: Facts) -> list[str]:
             told.append(
                 "It was in a shared process that died, so it runs only in a process without other tasks."
             )
-    if facts.unreachable:
-        missing = with_and(facts.unreachable)
+    told += [f"What only {name} knows is missing here: {why}." for name, why in facts.faults.items()]
+    if silent := [name for name in facts.unreachable if name not in facts.faults]:
+        missing = with_and(silent)
         told.append(f"No answer came from {missing}, so what only {missing} knew is missing here.")
     if facts.stale:
         told.append("The ledger had no quorum to ask; this is what the node that answered knew last.")

@@ -45,6 +45,7 @@ class NodeCounts:
         self.certificate_ends_s = 0  # epoch; 0: there is none
         self.disks: dict[str, str] = {}  # what is stored there, and a path on it
         self.oldest: tuple[int, dict[str, int]] = 0, {}  # see node/operations/oldest.py
+        self.census: Any = None  # see node/operations/queues.py
         self._leader: str | None = None
         self._queues: set[str] = set()
 
@@ -143,6 +144,7 @@ histogram task_lateness_seconds                     the same as task_wait_second
 histogram task_wait_seconds{queue}                  how long due tasks waited for their first attempt
 counter   tasks_appended_total                      tasks that were written to the log (the same on all nodes)
 gauge     tasks_delayed                             tasks whose time has not come, in the node's partitions
+gauge     tasks_dependent                           tasks that wait for other tasks, in the node's partitions
 gauge     tasks_paused                              tasks whose queue a person has paused, in the node's partitions
 gauge     tasks_running                             tasks that the node has claimed
 gauge     tasks_stuck{cause}                        lower bound of the tasks that cannot move without a person

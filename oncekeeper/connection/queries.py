@@ -72,16 +72,17 @@ class TaskQueries:
 
         Raises ClusterUnreachable after the last task if a node did not answer, because it may know more of them.
         """
-        silent: set[str] = set()
+        silent: dict[str, str] = {}
         after: str | None = ""
         while after is not None:
             page = self.request("GET", "/v1/tasks", params={"state": state, **filters, "after": after})
             yield from page["tasks"]
-            silent.update(page["unreachable"])
+            silent |= dict.fromkeys(page["unreachable"], "did not answer")
+            silent |= {name: f"failed ({why})" for name, why in page.get("faults", {}).items()}
             after = page["next"]
         if silent:
-            names = ", ".join(sorted(silent))
-            raise ClusterUnreachable(f"{names} did not answer, and may know more of these tasks")
+            names = ", ".join(f"{name} {how}" for name, how in sorted(silent.items()))
+            raise ClusterUnreachable(f"{names}, and may know more of these tasks")
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
         """Returns the same as the method ``task``, plus ``story``: the sentences of `oncekeeper why --verbose`."""

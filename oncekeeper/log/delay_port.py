@@ -148,7 +148,12 @@ class DelayReads(Protocol):
         ...
 
     def paused_counts(self) -> dict[int, int]:
-        """Like ``counts``, but only for tasks without a due time (``has_no_time``). Empty on Kafka."""
+        """Like ``counts``, but only for tasks without a due time (``has_no_time``)."""
+        ...
+
+    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
+        """Like ``counts``, but only for the tasks without a due time whose numbers are from ``low_ms`` to
+        ``high_ms``. It looks at each of their rows."""
         ...
 
 

@@ -85,6 +85,10 @@ _FAR = (
     "SELECT due_ms, place, count, way FROM delayed INDEXED BY delayed_by_span"
     f" WHERE partition = ?1 AND span = ?6 AND {_AFTER}"
 )
+_UNTIMED = (
+    "SELECT sum(count) FROM delayed INDEXED BY delayed_by_due"
+    " WHERE partition = ?1 AND span IS NULL AND due_ms BETWEEN ?2 AND ?3"
+)
 _NEXT_SPAN = "SELECT min(span) FROM delayed INDEXED BY delayed_by_span WHERE partition = ? AND span >= ?"
 _DRAW = (
     "UPDATE delayed SET span = NULL WHERE place IN (SELECT place FROM delayed INDEXED BY delayed_by_span"
@@ -243,6 +247,15 @@ def counts(ask: Ask) -> dict[int, int]:
 def paused_counts(ask: Ask) -> dict[int, int]:
     """Returns for each partition how many tasks wait for their queue to be resumed, or for other tasks."""
     return {~number: tasks for number, tasks in ask("SELECT * FROM delayed_counts WHERE partition < 0", ())}
+
+
+def untimed_counts(ask: Ask, low_ms: int, high_ms: int) -> dict[int, int]:
+    """Returns for each partition how many tasks have one of these numbers in place of a due time."""
+    return {
+        number: int(ask(_UNTIMED, (number, low_ms, high_ms))[0][0] or 0)
+        for number, tasks in paused_counts(ask).items()
+        if tasks
+    }
 
 
 def _near_until(now_ms: int) -> int:

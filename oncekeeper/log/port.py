@@ -295,6 +295,10 @@ class TaskLog(Protocol):
         The page ends before ``limit`` if it has PAGE_BYTES."""
         ...
 
+    def parked_before(self, kind: str, before: int, limit: int) -> list[tuple[int, ParkedTask]]:
+        """Does ``parked`` backwards, so that the newest task comes first."""
+        ...
+
     def find_parked(self, ids: Ids) -> list[ParkedTask]:
         """Returns the parked tasks with these ids. Raises KeyMissing (oncekeeper/encryption/keyring.py)."""
         ...

@@ -171,7 +171,7 @@ async def test_a_dead_peer_is_named_and_its_partitions_count_as_waiting(node: Fa
     body = (await call.get("/v1/status")).body
     assert body["unreachable"] == ["n3"]
     assert body["tasks"] == {
-        "waiting": ends[1] + ends[2], "delayed": 0, "running": 1, "suspect": 0, "executed": 0, "dead": 0,
+        "waiting": ends[1] + ends[2], "delayed": 0, "running": 0, "suspect": 0, "executed": 0, "dead": 0,
         "cancelled": 0,
     }  # fmt: skip
     assert [row["owner"] for row in body["partitions"]] == ["n1", "n2", None]

@@ -328,6 +328,8 @@ async def test_a_queue_is_paused_and_resumed(node: FakeNode, call: Caller) -> No
     assert (await call.post("/v1/queues/mail/pause", {"by": "ana"})).body == {
         "queue": "mail",
         "paused": True,
+        "known": False,
+        "similar": [],
     }
     assert node.ledger.paused("mail")
     rows = {row["queue"]: row for row in (await call.get("/v1/queues")).body["queues"]}

@@ -200,7 +200,8 @@ class FakeNode:
     ) -> PeerAnswer:
         if node not in self.answers:
             raise PeerUnreachable(f"node {node}: connection refused")
-        return PeerAnswer(200, self.answers[node](method, path))
+        answer = self.answers[node](method, path)
+        return answer if isinstance(answer, PeerAnswer) else PeerAnswer(200, answer)
 
     def skip(self, partition: int) -> bool:
         return partition in self.stuck and not self.stuck.discard(partition)
@@ -213,6 +214,9 @@ class FakeNode:
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         return self.told.get(task_id)
+
+    def claimed_ms(self, task_id: TaskId) -> int:
+        return NOW_MS if self.ledger.describe(task_id).node == self.name else 0
 
     def stop(self, task_id: TaskId) -> None:
         self.on_stop(task_id)

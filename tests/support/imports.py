@@ -60,6 +60,7 @@ PURE = (
     "node/history/model.py",
     "node/operations/summary.py",
     "node/operations/why.py",
+    "node/operations/limits_of_task.py",
     "worker/messages.py",
     "oncekeeper/text/cutting.py",
     "oncekeeper/text/words.py",

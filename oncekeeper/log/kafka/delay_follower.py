@@ -439,4 +439,9 @@ class FollowedReads:
         return self.ask(lambda file: file.counts())
 
     def paused_counts(self) -> dict[int, int]:
-        return {}  # always empty on Kafka: tasks of a paused queue stay in its topic, which is not read
+        self._be_current(decides=False)
+        return self.ask(lambda file: file.paused_counts())
+
+    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
+        self._be_current(decides=False)
+        return self.ask(lambda file: file.untimed_counts(low_ms, high_ms))

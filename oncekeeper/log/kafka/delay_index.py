@@ -498,5 +498,13 @@ class IndexReads(IndexFile):
         return found.intersection(ids)
 
     def counts(self) -> dict[int, int]:
-        found = rows_of.counts(self._rows)
+        return self._by_partition(rows_of.counts(self._rows))
+
+    def paused_counts(self) -> dict[int, int]:
+        return self._by_partition(rows_of.paused_counts(self._rows))
+
+    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
+        return self._by_partition(rows_of.untimed_counts(self._rows, low_ms, high_ms))
+
+    def _by_partition(self, found: dict[int, int]) -> dict[int, int]:
         return counted({self._partition(slot): tasks for slot, tasks in found.items()})

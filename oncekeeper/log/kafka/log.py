@@ -525,6 +525,9 @@ class KafkaLog:
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
         return self._parked.page(kind, after, limit)
 
+    def parked_before(self, kind: str, before: int, limit: int) -> list[tuple[int, ParkedTask]]:
+        return self._parked.page(kind, before, limit, backwards=True)
+
     def find_parked(self, ids: Ids) -> list[ParkedTask]:
         return self._parked.find(ids)
 

@@ -139,11 +139,15 @@ class ParkedTopics:
 
     # --- questions ----------------------------------------------------------------------------------------------
 
-    def page(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
+    def page(
+        self, kind: str, after: int, limit: int, backwards: bool = False
+    ) -> list[tuple[int, ParkedTask]]:
+        which, order = ("offset < ? - 1", "DESC") if backwards else ("offset >= ?", "")
+
         def ask(database: sqlite3.Connection) -> list[tuple[int, ParkedTask]]:
             rows = database.execute(
                 "SELECT offset + 1, kind, id, message, reason, at_ms FROM alive a"
-                f" WHERE kind = ? AND offset >= ?{_YOUNGEST} ORDER BY offset LIMIT ?",
+                f" WHERE kind = ? AND {which}{_YOUNGEST} ORDER BY offset {order} LIMIT ?",
                 (kind, after, limit),
             )
             page, size = [], 0

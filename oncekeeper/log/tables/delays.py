@@ -175,6 +175,9 @@ class TableDelays:
     def paused_counts(self) -> dict[int, int]:
         return counted(rows_of.paused_counts(self._log._rows))
 
+    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
+        return counted(rows_of.untimed_counts(self._log._rows, low_ms, high_ms))
+
 
 def _near(rows: Sequence[Delayed]) -> Iterator[list[Delayed]]:
     """Yields the rows in their order, in groups. Rows share a group if each has one task, and stands shortly behind

@@ -402,7 +402,15 @@ class TableLog:
             )
 
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
-        page = "FROM aside WHERE place > ? AND kind = ? ORDER BY place LIMIT ?"
+        return self._parked_page("place > ? AND kind = ? ORDER BY place", kind, after, limit)
+
+    def parked_before(self, kind: str, before: int, limit: int) -> list[tuple[int, ParkedTask]]:
+        return self._parked_page(
+            "place > 0 AND place < ? AND kind = ? ORDER BY place DESC", kind, before, limit
+        )
+
+    def _parked_page(self, which: str, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
+        page = f"FROM aside WHERE {which} LIMIT ?"
         sizes = self._rows(f"SELECT length(message) {page}", (after, kind, limit))
         if not (count := page_length(size for (size,) in sizes)):
             return []

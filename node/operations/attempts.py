@@ -1,0 +1,64 @@
+"""Fetches the attempts of many tasks from all nodes, and says why a task is in doubt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.node.api import NodeApi, ask_all
+from oncekeeper.node.history.model import Attempt
+from oncekeeper.raft.ledger.ledger import TaskState
+
+ASKED_MAX = 200
+"""Ids of one request. They must fit into its first line."""
+
+_LOST = {
+    "lapsed": "node {} was lost, or cut off from the others, while it had the task",
+    "replaced": "node {} was restarted while it had the task",
+    "left": "node {} left the cluster while it had the task",
+}
+
+
+class AttemptsAnswer(msgspec.Struct):
+    """Each attempt has one id, and neither results nor a traceback."""
+
+    attempts: list[Attempt]
+
+
+async def own_attempts(node: NodeApi, ids: Sequence[TaskId]) -> AttemptsAnswer:
+    def read() -> list[Attempt]:
+        found = (attempt for task_id in ids for attempt in node.records.attempts(task_id, results=False))
+        return [msgspec.structs.replace(attempt, results=None, trace="") for attempt in found]
+
+    return AttemptsAnswer(await asyncio.to_thread(read))
+
+
+async def attempts_of(node: NodeApi, ids: Sequence[TaskId]) -> dict[TaskId, list[Attempt]]:
+    """Returns the attempts of each task, the oldest first. Those on nodes that do not answer are missing."""
+    found: dict[TaskId, list[Attempt]] = {task_id: [] for task_id in ids}
+    for at in range(0, len(ids), ASKED_MAX):
+        some = ids[at : at + ASKED_MAX]
+        path = f"/v1/attempts?ids={','.join(map(id_text, some))}"
+        own, (answers, _) = await asyncio.gather(
+            own_attempts(node, some), ask_all(node, path, AttemptsAnswer)
+        )
+        for attempt in (each for answer in (own, *answers.values()) for each in answer.attempts):
+            found[next(iter(attempt.ids))].append(attempt)
+    return {task_id: sorted(some, key=lambda each: each.fence) for task_id, some in found.items()}
+
+
+def last_failure(attempts: Sequence[Attempt]) -> Attempt | None:
+    return next((attempt for attempt in reversed(attempts) if attempt.error), None)
+
+
+def doubt_of(standing: TaskState, attempts: Iterable[Attempt]) -> str:
+    """Returns why it is unknown whether a task took effect; an empty text if the task is not in doubt."""
+    if standing.state != "suspect":
+        return ""
+    if standing.why in _LOST:
+        return _LOST[standing.why].format(standing.node)
+    errors = (attempt.error for attempt in attempts if attempt.fence == standing.fence and attempt.error)
+    return next(errors, f"its worker on node {standing.node} was lost, or its handler raised InDoubt")
