@@ -15,7 +15,7 @@ from oncekeeper.worker.causes import Cause
 from oncekeeper.worker.cpu import NULL
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls
-from oncekeeper.worker.messages import Ended, Part, Report, Work
+from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 
 class Batch:
@@ -32,6 +32,11 @@ class Batch:
         self.left = len(job.work.bodies)  # not reported yet
         # Several threads may take positions at the same time. ``popleft`` gives each position to one of them.
         self.positions = deque(range(self.left))
+
+    @property
+    def runs_on_threads(self) -> bool:
+        """Whether threads call the handler itself for these tasks."""
+        return self.work.mode is Mode.RUN and not self.calls.info.is_async
 
 
 class End(msgspec.Struct, frozen=True, gc=False):

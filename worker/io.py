@@ -28,6 +28,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from oncekeeper.context import CurrentTask, running_task
+from oncekeeper.errors import InDoubt
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.worker.ends import Batch, End, reports_of
 from oncekeeper.worker.failures import MARKS, failure_of, leave, one_line
@@ -38,6 +39,7 @@ from oncekeeper.worker.left_behind import LeftBehind
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.threads import HandlerThreads
+from oncekeeper.worker.throttle import SLOW_S, Throttle
 from oncekeeper.worker.work_journal import (
     CELL_COUNT,
     THREAD_CELLS,
@@ -96,6 +98,8 @@ class IoRunner:
         self._ended: deque[End] = deque()
         self._waking = False
         self._room = Room(threads_max, memory_bytes_max, room_min)
+        self._throttle = Throttle(threads_max)
+        self._room.limit_to(self._throttle.limit)
         self._threads = HandlerThreads(
             context,
             journal,
@@ -193,8 +197,9 @@ class IoRunner:
         self._journal.turn()
         before_s, computed_s = self._measured_s, self._computed_s
         self._measured_s, self._computed_s = time.monotonic(), time.process_time()
+        room = self._room.tasks
+        self._apply_throttle()
         if before_s:
-            room = self._room.tasks
             took_s = self._measured_s - before_s
             # This call was due after MEASURE_S. If it is late, the thread has waited for the interpreter or for a
             # processor. That delay counts as used time, because more tasks would only make it longer.
@@ -202,12 +207,26 @@ class IoRunner:
             threads = self._threads.running
             running = threads + len(self._coroutines)
             self._room.measured(threads, share, self._memory.measured(running, rss_bytes(os.getpid())))
-            if self._room.tasks != room:
-                self._send((), self._room.tasks)
-            if not running and self._room.is_least:
+            if not running and not self._batches and self._room.is_least:
                 self._measured_s = 0.0
-                return
-        self._loop.call_later(MEASURE_S, self._measure)
+        if self._room.tasks != room:
+            self._send((), self._room.tasks)
+        if self._measured_s:
+            self._loop.call_later(MEASURE_S, self._measure)
+
+    def _apply_throttle(self) -> None:
+        now_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9
+        self._throttle.look(now_s, *self._threads.load(int(SLOW_S * 1e9)))
+        self._room.limit_to(self._throttle.limit)
+        self._threads.end_surplus()
+
+    def _tell_throttle(self, handler: str, report: Report) -> None:
+        done = sum(part.count for part in report.parts if part.ended is Ended.DONE)
+        failed = sum(part.count for part in report.parts if part.ended is Ended.RAISED)
+        # The report has the time of day, which may jump.
+        age_s = time.time() - report.started_ms / 1000
+        began_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9 - max(0.0, age_s)
+        self._throttle.ended(handler, began_s, done, failed, report.busy_us / 1e6)
 
     def _look(self) -> None:
         """Lets waiting tasks run beside slow ones, and reports tasks that ended before a slow one began."""
@@ -264,7 +283,10 @@ class IoRunner:
                 end_child(error)
             if mine.is_disturbed and issubclass(type(error), asyncio.CancelledError):
                 # Another handler cancelled what this one waited for. So the error does not say that nothing took
-                # effect. The task is in doubt at its time-to-run.
+                # effect. The task is in doubt at its time-to-run, or at once if it has none.
+                if not task.ttr_ms and cell not in self._cancelled:
+                    doubt = InDoubt("another handler cancelled what it waited for")
+                    return self._raised(batch, position, cell, started_ns, doubt)
                 while cell not in self._cancelled:
                     with contextlib.suppress(asyncio.CancelledError):
                         await self._loop.create_future()
@@ -399,8 +421,12 @@ class IoRunner:
         for _ in range(len(self._ended)):
             end = self._ended.popleft()
             ended.setdefault(end.batch, []).append(end)
+        on_threads = {batch.work.number: batch.work.handler for batch in ended if batch.runs_on_threads}
         for reports in reports_of(ended, self._threads.samples, self._memory.needed):
             self._send(reports, 0)
+            for report in reports:
+                if report.number in on_threads:
+                    self._tell_throttle(on_threads[report.number], report)
         for batch, ends in ended.items():
             batch.left -= len(ends)
             if batch.left == 0:

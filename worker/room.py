@@ -24,6 +24,7 @@ class Room:
     def __init__(self, threads_max: int, memory_bytes_max: int, least: int = ROOM_MIN) -> None:
         self.tasks = self._least = min(least, threads_max)
         self.most = threads_max
+        """The throttle's limit (worker/throttle.py)."""
         self.allowed = threads_max
         """This process's share of ``App(threads=...)``, as the node has told it last."""
         self._memory_bytes = int(MEMORY_SHARE * memory_bytes_max)
@@ -32,7 +33,11 @@ class Room:
 
     @property
     def is_least(self) -> bool:
-        return self.tasks == self._least
+        return self.tasks <= self._least
+
+    def limit_to(self, most: int) -> None:
+        self.most = most
+        self.tasks = min(most, max(self._least, self.tasks))
 
     def measured(self, running: int, share: float, grown_bytes: int) -> None:
         """``share``: of the interpreter's time that was used. ``grown_bytes``: what the process needs more than
@@ -42,14 +47,14 @@ class Room:
             self._quiet = self._quiet + 1 if running < self.tasks / 4 else 0
             if self._quiet >= QUIET_LOOKS:
                 self._quiet = 0
-                self.tasks = max(self._least, self.tasks // 2)
+                self.tasks = min(self.most, max(self._least, self.tasks // 2))
             return
         self._quiet = 0
         fits = running * BUSY_SHARE / max(*self._shares, 0.001)
         if self._memory_bytes and grown_bytes > 0:
             fits = min(fits, running * self._memory_bytes / grown_bytes)
         # Double it at most, because the new tasks may be of another kind.
-        self.tasks = max(self._least, min(self.most, 2 * self.tasks, int(fits)))
+        self.tasks = min(self.most, max(self._least, min(2 * self.tasks, int(fits))))
 
 
 class SharedMemory:

@@ -16,7 +16,7 @@ import ctypes
 import sys
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
@@ -129,10 +129,13 @@ class HandlerThreads:
         self._awake = 0  # threads that run tasks, without those in slow ones
         # Each sleeping thread waits for its own queue. The last one to fall asleep is woken first. If they took
         # turns, a few tasks a second would keep all threads, and their connections, alive.
-        self._asleep: list[SimpleQueue[None]] = []
+        self._asleep: list[SimpleQueue[bool]] = []  # True wakes a thread, and False ends it
+        self._peak = 0  # the most threads that ran tasks at once since ``load`` was called
+        self._long = Counter[str]()  # threads in long tasks, by handler
         self._coming = 0  # threads that were woken or started, and have not looked at the queue yet
         self._thread_ids: dict[int, int] = {}
         self._batches: dict[int, Batch] = {}  # what each thread works on
+        self._began: dict[int, int] = {}  # since when; its present task began at most TELL_NS later
         # Has a thread's number while TimeIsUp may be raised in its task. Only one of two can take the number out:
         # the thread itself, when its task has ended, or the event loop, to interrupt the task.
         self._interruptible: dict[int, int] = {}
@@ -217,6 +220,21 @@ class HandlerThreads:
         """How many threads run tasks."""
         return self._threads - len(self._asleep)
 
+    def load(self, slow_ns: int) -> tuple[int, int]:
+        """Returns the most tasks that ran at once since the last call, and how many are older than this."""
+        before = time.clock_gettime_ns(BOOT_CLOCK) - slow_ns
+        with self._lock:
+            peak, self._peak = self._peak, self.running
+            # Not by the cells of the journal, because a task that asks for more time moves its start there.
+            return peak, sum(began < before for began in list(self._began.values()))
+
+    def end_surplus(self) -> None:
+        """Ends the sleeping threads that exceed the limit, so that their connections are free at once."""
+        with self._lock:
+            while self._asleep and self._threads > self._room.most:
+                self._threads -= 1
+                self._asleep.pop(0).put(False)
+
     def _wake(self, here: int = 0) -> bool:
         """Wakes or starts threads, as many as the first batch needs. Needs the lock. ``here``: 1 if the caller will
         take a task itself.
@@ -228,30 +246,38 @@ class HandlerThreads:
             return False
         batch, pace = self._queue[0]
         waiting = len(batch.positions) + len(self._queue) - 1
-        room = self._room_for(batch)
+        room = self._most_for(batch)
+        if batch.work.is_long:
+            room = min(room, self._room.tasks)
         # Threads that are on their way will take tasks, too. Without them in the count, each would wake the next.
         needed = min(
             pace.threads - self._awake_for(batch), waiting - self._coming - here, room - self.running
         )
         for _ in range(needed):
             if self._asleep:
-                self._asleep.pop().put(None)
+                self._asleep.pop().put(True)
             elif not self._start():
                 return True
             self._awake += 1
             self._coming += 1
+            self._peak = max(self._peak, self.running)
         return needed < waiting
 
-    def _room_for(self, batch: Batch) -> int:
+    def _most_for(self, batch: Batch) -> int:
         """Returns how many threads may be running when one of them begins a task of this batch."""
-        # The room may have become smaller than the number of long tasks that run. Short tasks must not wait for
-        # those, so they may exceed the room.
-        return min(self._room.allowed, self._room.tasks if batch.work.is_long else self._room.most)
+        most = self._room.most
+        if self._long and not batch.work.is_long:
+            # The limit may have become smaller than the number of long tasks that run. Short tasks of other
+            # handlers must not wait for those.
+            most = max(most, self._long.total() - self._long[batch.work.handler] + max(2, most // 4))
+        return min(most, self._room.allowed)
 
     def _awake_for(self, batch: Batch) -> int:
         return self._awake if batch.calls.writer is None else self._awake + len(self._storing)
 
     def _start(self) -> bool:
+        if not self._free:
+            return False  # threads that are ending still have their numbers
         thread = self._free.pop()
         try:
             threading.Thread(target=self._run_thread, args=(thread,), daemon=True).start()
@@ -271,14 +297,14 @@ class HandlerThreads:
             self._thread_ids[thread] = threading.get_ident()
             with self._lock:
                 self._coming -= 1
-            wakes: SimpleQueue[None] = SimpleQueue()
+            wakes: SimpleQueue[bool] = SimpleQueue()
             while self._work(thread, wakes):
                 pass
             self._on_stop()
         except BaseException as error:  # noqa: BLE001 - the end of a task would be lost
             leave(error)
 
-    def _work(self, thread: int, wakes: SimpleQueue[None]) -> bool:
+    def _work(self, thread: int, wakes: SimpleQueue[bool]) -> bool:
         """Waits for a batch, and runs tasks of it. Returns False if this thread is not needed any more."""
         found = self._next(thread, wakes)
         if found is None:
@@ -346,7 +372,7 @@ class HandlerThreads:
         if ran and not is_first and batch.work.mode is Mode.RUN:  # the first task may have imported modules
             self.samples[batch.work.handler] = ran, (computed_until - computed) // 1000
 
-    def _next(self, thread: int, wakes: SimpleQueue[None]) -> tuple[Batch, Pace] | None:
+    def _next(self, thread: int, wakes: SimpleQueue[bool]) -> tuple[Batch, Pace] | None:
         """Returns the batch that this thread continues with. Sleeps while it is not needed. None: the thread ends,
         because it was not needed for long."""
         was_woken = False
@@ -359,20 +385,26 @@ class HandlerThreads:
                     return self._queue[0]
                 self._awake -= 1
                 self._asleep.append(wakes)
-            try:
-                wakes.get(timeout=IDLE_S)
-            except Empty:
+            if not self._sleep(wakes):
                 with self._lock:
-                    if wakes in self._asleep:
-                        self._asleep.remove(wakes)
-                        self._threads -= 1
-                        self._free.append(thread)
-                        return None
-                wakes.get()  # it was woken just now
+                    self._free.append(thread)
+                return None
             was_woken = True
 
+    def _sleep(self, wakes: SimpleQueue[bool]) -> bool:
+        """Returns True when this thread is needed, or False when it must end."""
+        try:
+            return wakes.get(timeout=IDLE_S)
+        except Empty:
+            with self._lock:
+                if wakes in self._asleep:
+                    self._asleep.remove(wakes)
+                    self._threads -= 1
+                    return False
+            return wakes.get()  # it was woken just now
+
     def _may_take(self, batch: Batch, pace: Pace) -> bool:
-        return self._awake_for(batch) <= pace.threads and self.running <= self._room.allowed
+        return self._awake_for(batch) <= pace.threads and self.running <= self._most_for(batch)
 
     def _forget_slow(self, thread: int) -> None:
         self._journal.cells[2 * thread] = 0
@@ -401,7 +433,10 @@ class HandlerThreads:
         interruptible, is_closed = self._interruptible, self._interruptible.pop
         self._batches[thread] = batch
         now = clock(boot)
-        tell_at = now + TELL_NS
+        self._began[thread], tell_at = now, now + TELL_NS
+        if work.is_long:
+            with self._lock:
+                self._long[handler] += 1
         while True:
             try:
                 position = take()
@@ -478,7 +513,10 @@ class HandlerThreads:
                 break
             now = until
         cells[start_cell] = 0
-        del self._batches[thread]
+        del self._batches[thread], self._began[thread]
+        if work.is_long:
+            with self._lock:
+                self._long -= Counter((handler,))
         if self._ended:
             self._tell()
         return ran

@@ -30,7 +30,7 @@ HANDLERS = (
     _handler("bad", "cpu", "check", retries=1),
     _handler("toxic", "io", "rerun", retries=1),
     _handler("venom", "io", "check"),
-    _handler("frail", "io", "rerun", retries=1, ttr_ms=60_000),
+    _handler("frail", "io", "rerun", retries=1, ttr_ms=0),
 )
 POISON, FRAIL = ("toxic", "venom"), "frail"
 """Only chaos/simulation/users/poisoner.py submits tasks of these handlers. "toxic" always kills its process, and

@@ -5,7 +5,8 @@ have not moved for ``stall_ms``, and no look in that time found them waiting for
 that a person has ordered.** These good reasons to wait are:
 
     a time              a delay, a retry, the window of a rate, the time that evidence may take
-    a task that runs    it has the worker, the place under a limit, or the claim; its time to run will end
+    a task that runs    it has the worker, the place under a limit, or the claim; its time to run will end, or it is
+                        reported itself if it has none (node/pools/run_times.py)
     a person's order    the queue is paused, or no node serves it; people are told of both separately
 
 So a backlog is not stuck, however long it is.
@@ -43,6 +44,8 @@ from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.text.words import span_text
+from oncekeeper.worker.messages import ttr_text
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -123,7 +126,9 @@ class StallWatch:
         if not self._stuck_groups:
             return None
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
-        named = (stall for stall in self._stuck_groups.values() if stall.task == id_text(task_id))
+        # The example of "ttr" is not stuck: it has ended, or is tried again.
+        stalls = (stall for stall in self._stuck_groups.values() if stall.cause != "ttr")
+        named = (stall for stall in stalls if stall.task == id_text(task_id))
         return next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
 
     def _stuck(self, groups: Iterable[_Group], now_ms: int) -> Iterable[Stall]:
@@ -148,6 +153,7 @@ class StallWatch:
             yield _Group(
                 ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
             )
+        yield from _of_run_times(at_work)
         for (queue, handler, state), some in alike.items():
             if state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
@@ -240,7 +246,7 @@ class StallWatch:
                 yield self._group((first.partition, first.offset), [first], SliceState.READY)
 
 
-_AT_ONCE = frozenset({"cancelled", "dead", "refused"})
+_AT_ONCE = frozenset({"cancelled", "dead", "refused", "ttr"})
 """These causes are reported at once, because waiting cannot end them."""
 
 
@@ -252,6 +258,21 @@ def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
         piece.batch.handler,
         SliceState.READY if piece.state is SliceState.CLAIMING else piece.state,
     )
+
+
+def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
+    for each in at_work.lengthy:
+        task = id_text(each.task)
+        detail = f"Task {task} has been running for {span_text(each.running_ms)}"
+        if each.longest_us is not None:
+            detail += f"; the longest one before it on its node took {span_text(each.longest_us / 1000)}"
+        # The progress is the witness, because a task that reports more of it does not hang.
+        yield _Group(("lengthy", task), each.progress, Stall("lengthy", 1, (each.handler,), (), task, detail))
+    for often in at_work.often_stopped:
+        limit = ttr_text(often.ttr_ms)
+        detail = f"In the last hour, a node stopped {often.handler} {often.times:,} times at {limit}"
+        stall = Stall("ttr", often.tasks, (often.handler,), (), id_text(often.task), detail)
+        yield _Group(("ttr", often.handler), None, stall)
 
 
 def _of_outbox(found: OutboxLook) -> Iterator[_Group]:

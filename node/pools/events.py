@@ -8,6 +8,7 @@ from typing import assert_never
 
 import msgspec
 
+from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.worker.messages import RecentMean
 from oncekeeper.worker.output import PrintedLine
@@ -173,12 +174,34 @@ class WorkerStats(msgspec.Struct, frozen=True):
     rss_bytes: int
 
 
+class Lengthy(msgspec.Struct, frozen=True):
+    """A task without a time limit that has been running for far longer than usual."""
+
+    handler: str
+    task: TaskId
+    running_ms: int
+    longest_us: int | None  # of the handler's tasks that have succeeded on this node; None: there are none
+    progress: TaskProgress | None = None
+
+
+class OftenStopped(msgspec.Struct, frozen=True):
+    """A handler whose tasks were stopped at their time to run several times in the last hour."""
+
+    handler: str
+    task: TaskId  # the last of them
+    tasks: int
+    times: int
+    ttr_ms: int
+
+
 class AtWork(msgspec.Struct, frozen=True):
     handlers: frozenset[str] = frozenset()
     """The handlers with tasks that a worker or a program has got, and that are within their time-to-run. Also the
     handlers whose tasks wait for a worker that is busy with such tasks."""
     overdue: dict[str, list[TaskId]] = {}
     """For each handler: the tasks that have outrun their time, and have not ended."""
+    lengthy: tuple[Lengthy, ...] = ()
+    often_stopped: tuple[OftenStopped, ...] = ()
 
 
 class PoolStats(msgspec.Struct, frozen=True):

@@ -39,6 +39,7 @@ from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
+from oncekeeper.node.pools.run_times import RunTimes
 from oncekeeper.node.pools.slot import UNTOLD, Handed, Slot
 from oncekeeper.node.pools.supervisor import ISOLATED, WorkerSupervisor
 from oncekeeper.node.pools.thread_shares import share_of, used
@@ -122,6 +123,7 @@ class WorkerPools:
         self._of_programs: list[Report] = []  # not told yet
         self._handed: dict[int, Handed] = {}  # by Work number, until released
         self._stats: dict[str, HandlerStats] = {}
+        self._run_times = RunTimes()
         self._moved: set[str] = set()  # handlers whose last tasks were sent to the lane COMPUTING
         self._starved: WaitingWork | None = (
             None  # the lane that gets the next free thread of App(threads=...)
@@ -255,7 +257,10 @@ class WorkerPools:
                     in_time.add(handed.work.handler)
                     busy_kinds.add(slot.kind)
         behind = (lane.handlers() for lane in self._lanes.values() if lane.kind in busy_kinds)
-        return AtWork(frozenset(in_time.union(*behind)), overdue)
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        lengthy = tuple(self._run_times.lengthy(self._supervisor.all, now_ns))
+        stopped = tuple(self._run_times.often_stopped(now_ns))
+        return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped)
 
     def _outbox_process(self) -> WorkerProcess | None:
         ready = (slot.process for slot in self._supervisor.slots["io"] if slot.ready)
@@ -438,6 +443,7 @@ class WorkerPools:
             self.handlers = handlers
         if is_changed:
             self.return_waiting(CHANGED)
+            self._run_times.forget_stops()
             self._on_event(HandlersChanged())
         if self._supervisor.processes or is_changed:
             self._on_event(RoomChanged(self._isolated_room(), ISOLATED))
@@ -543,6 +549,7 @@ class WorkerPools:
                 ran += part.count
             if part.ended in (Ended.CRASHED, Ended.TIMED_OUT):
                 self._supervisor.doubts.keep(handed, part)
+                self._run_times.timed_out(handed, part, time.clock_gettime_ns(BOOT_CLOCK))
             if part.ended is Ended.NOT_STARTED or handed.work.mode is not Mode.RUN:
                 # Without a record the evidence is "never handed over". That is as good as "not started".
                 self.release(report.number, part.at, part.count)
@@ -553,6 +560,8 @@ class WorkerPools:
             killed = sum(part.count for part in taken if part.ended is Ended.TIMED_OUT)
             stats = self._stats.setdefault(handed.work.handler, HandlerStats())
             stats.add(ran, errors, killed, report.busy_us)
+            if report.busy_us and not errors:
+                self._run_times.succeeded(handed.work.handler, report.busy_us // ran)
         if handed.untold == 0:
             del slot.handed[report.number]
         return tuple(taken)

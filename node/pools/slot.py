@@ -65,12 +65,16 @@ class Handed:
         """Whether the tasks run on the event loop of their process, and so need no threads."""
         return self.work.mode is Mode.RUN and self.info.is_async
 
+    def running_at(self, position: int) -> int:
+        """Returns the position of the task that a cell of the journal means by ``position``; -1: none."""
+        if position < len(self.told):
+            return position
+        # The last one that has started. Earlier ones may have ended in doubt, and keep their mark.
+        return bytes(self.record.states).rfind(State.STARTED)
+
     def is_stopped(self, position: int) -> bool:
         """``position``: as in a cell of the journal."""
-        if position == SOME_POSITION:
-            # The last one that has started. Earlier ones may have ended in doubt, and keep their mark.
-            position = bytes(self.record.states).rfind(State.STARTED)
-        return position in self.stopped
+        return self.running_at(position) in self.stopped
 
     def take(self, part: Part) -> bool:
         """Records that a part was reported. Returns False if the part is not valid."""
@@ -141,23 +145,35 @@ class Slot:
         self.coroutines = 0  # how many of these run on the event loop
         self.handed: dict[int, Handed] = {}  # by Work number: those with unreported tasks
 
-    def look(self, now_ns: int) -> Look:
-        """Finds the running tasks, and marks those that have exceeded their time-to-run."""
-        found = Look()
+    def _running(self) -> Iterator[tuple[int, int, Handed, int]]:
+        """Yields for each running task its cell, when it began, its Work, and the position that the cell names."""
         entries = {handed.record.entry: handed for handed in self.handed.values()}
         cells = self.journal.cells[:2] if self.is_single else self.journal.cells
         words = cells.tolist()
-        is_running, on_loop = False, 0
         for at in [2 * cell for cell, started_ns in enumerate(words[::2]) if started_ns]:
-            started_ns = words[at]
             handed = entries.get(words[at + 1] >> 32)
             # Read the start time again, because the worker may have begun the next task between the two reads.
-            if handed is None or cells[at] != started_ns:
+            if handed is None or cells[at] != words[at]:
                 continue
-            is_running = True
             position = words[at + 1] & 0xFFFFFFFF
-            if position >= len(handed.told):  # written by a program that is not ours
-                position = SOME_POSITION
+            # A program that is not ours may write any position.
+            yield at // 2, words[at], handed, position if position < len(handed.told) else SOME_POSITION
+
+    def without_limit(self) -> Iterator[tuple[Handed, int, int]]:
+        """Yields for each running task that has no time limit its Work, its position, and when it began."""
+        if self.process is None or all(handed.work.ttr_ms for handed in self.handed.values()):
+            return
+        for _, started_ns, handed, named in self._running():
+            position = handed.running_at(named)
+            if not handed.work.ttr_ms and position >= 0 and position not in handed.timed_out:
+                yield handed, position, started_ns
+
+    def look(self, now_ns: int) -> Look:
+        """Finds the running tasks, and marks those that have exceeded their time-to-run."""
+        found = Look()
+        is_running, on_loop = False, 0
+        for cell, started_ns, handed, position in self._running():
+            is_running = True
             is_stopped = bool(handed.stopped) and handed.is_stopped(position)
             in_time = not handed.work.ttr_ms or now_ns - started_ns <= handed.work.ttr_ms * 1_000_000
             if in_time and not is_stopped:
@@ -173,9 +189,9 @@ class Slot:
             if handed.info.is_async:
                 found.cancelled += 1
             if not self.is_single and position not in handed.timed_out:
-                found.to_cancel.append((at // 2, started_ns))
+                found.to_cancel.append((cell, started_ns))
             handed.timed_out.update(range(len(handed.told)) if position == SOME_POSITION else (position,))
-        found.is_blocked = self.is_single and self.tasks > 1 and 0 < words[0] < now_ns - SLOW_NS
+        found.is_blocked = self.is_single and self.tasks > 1 and 0 < self.journal.cells[0] < now_ns - SLOW_NS
         found.is_silent = is_running and not self.is_single and self._is_silent(now_ns)
         beat_ns, _, turn_ns = self.journal.pulse
         found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - turn_ns > SILENT_NS

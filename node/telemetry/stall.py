@@ -41,6 +41,14 @@ CAUSES: Final = {
         "Tasks have outrun their time, and do not end",
         "They keep their places under limits until their worker has ended.",
     ),
+    "lengthy": Advice(
+        "Tasks without a time limit run far longer than usual",
+        "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `ttr`.",
+    ),
+    "ttr": Advice(
+        "Tasks are stopped at their time to run again and again",
+        'If they need longer, raise `ttr`, or set ttr="none". If they hang, give their calls a timeout.',
+    ),
     "program": Advice("No program fetches tasks", "Start a program that pulls them."),
     "elsewhere": Advice(
         "Tasks wait for a node that has their handler", "Give all nodes the same application."

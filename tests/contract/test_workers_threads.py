@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import RoomChanged, WorkerStartError
 from oncekeeper.worker.messages import COMPUTING, Ended, Mode
+from tests.support.postgres import not_as_guest, running_postgres
 from tests.support.worker_pool import bench, body, lines
 
 APP = """
-import os, threading, time
+import asyncio, os, threading, time
 from pathlib import Path
 from oncekeeper import App, current_task
 from oncekeeper.worker import threads
@@ -21,6 +23,7 @@ from oncekeeper.worker import threads
 threads.IDLE_S = 0.3
 app = App("t", ttr="none", threads=lambda: THREADS, on_doubt="rerun")
 mine = threading.local()
+BARRIER = threading.Barrier(50)
 
 
 def note(name, *words):
@@ -44,6 +47,24 @@ def work(seconds: float) -> None:
     note("steps", 1, os.getpid())
     time.sleep(seconds)
     note("steps", -1, os.getpid())
+
+
+@app.task
+async def wait_for_child() -> None:
+    child = asyncio.create_task(asyncio.sleep(3600))
+    note("waits")
+    await child
+
+
+@app.task
+async def cancel_all() -> None:
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        task.cancel()
+
+
+@app.task
+def meet() -> None:
+    BARRIER.wait()
 
 
 @app.task(on_doubt="check")
@@ -122,7 +143,71 @@ async def test_a_task_has_no_limit_but_its_check_has_one_and_hooks_see_the_argum
         assert await it.states("t.limit", body(number=1), mode=Mode.CHECK) == [Ended.TRUE]
 
 
+async def test_a_coroutine_without_a_limit_is_in_doubt_if_another_cancels_what_it_waits_for(
+    tmp_path: Path,
+) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path, None)) as it:
+        waiting = it.submit("t.wait_for_child", [body()])
+        await eventually_async("it waits", (tmp_path / "waits").exists)
+        await it.run("t.cancel_all", body())
+        assert [end.ended for end in await it.ends(waiting, 1)] == [Ended.CRASHED]
+
+
 async def test_a_worker_does_not_start_with_a_wrong_number_of_threads(tmp_path: Path) -> None:
     with pytest.raises(WorkerStartError, match="threads=0 must be"):
         async with bench(tmp_path / "work", **write_app(tmp_path, 0)):
             pass
+
+
+SHOP = """
+import threading
+import psycopg
+from oncekeeper import App
+
+app = App("shop", on_doubt="rerun")
+mine = threading.local()
+
+
+@app.task
+def order(url: str, number: int) -> None:
+    if not hasattr(mine, "connection"):
+        mine.connection = psycopg.connect(url, autocommit=True)
+    mine.connection.execute("INSERT INTO orders SELECT %s FROM pg_sleep(0.1)", [number])
+"""
+
+
+@not_as_guest
+async def test_a_pool_shrinks_and_gives_connections_back_when_the_database_refuses_more(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    with (
+        running_postgres() as port,
+        psycopg.connect(host="127.0.0.1", port=port, user="postgres", autocommit=True) as owner,
+    ):
+        owner.execute("CREATE ROLE shop LOGIN CONNECTION LIMIT 14; CREATE TABLE orders (number int)")
+        owner.execute("GRANT ALL ON orders TO shop")
+        url = f"postgresql://shop@127.0.0.1:{port}/postgres"
+
+        def connections() -> int:
+            return owner.execute("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'").fetchone()[0]
+
+        async with bench(tmp_path / "work", app="shop:app", app_dir=tmp_path) as it:
+            burst = [body(url=url, number=number) for number in range(150)]
+            ends = await it.run("shop.order", *burst)
+            refused = [each for each, end in zip(burst, ends, strict=True) if end.ended is Ended.RAISED]
+            assert all("too many connections" in end.error for end in ends if end.ended is not Ended.DONE)
+            assert 0 < len(refused) < 75  # without the throttle, nearly all are refused
+            assert any(each.slots < 14 for each in it.events if isinstance(each, RoomChanged))
+            await eventually_async("others can connect again", lambda: connections() < 14)
+            while refused:
+                ends = await it.run("shop.order", *refused)
+                refused = [
+                    each for each, end in zip(refused, ends, strict=True) if end.ended is not Ended.DONE
+                ]
+        assert [row[0] for row in owner.execute("SELECT number FROM orders ORDER BY 1")] == list(range(150))
+
+
+async def test_tasks_that_wait_for_each_other_all_get_a_thread(tmp_path: Path) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path, None)) as it:
+        assert set(await it.states("t.meet", *[body()] * 50)) == {Ended.DONE}

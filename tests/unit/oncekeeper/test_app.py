@@ -11,7 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from oncekeeper import App, ApplicationError, CurrentTask, InvalidHandler, OncekeeperError, current_task
+from oncekeeper import (
+    App,
+    ApplicationError,
+    CurrentTask,
+    InvalidHandler,
+    InvalidTask,
+    OncekeeperError,
+    current_task,
+)
 from oncekeeper.app import SyncTask
 from oncekeeper.context import running_task
 from oncekeeper.worker.handlers import calls_of
@@ -280,3 +288,13 @@ def test_a_strategy_of_ones_own_records_and_checks(app: App) -> None:
     assert send.handler.on_doubt == "check"
     assert send.handler.check(TASK, arguments) is True
     assert notes.seen == [("run", 7), ("check", {"order_id": 1, "to": "me"})]
+
+
+def test_no_time_limit_is_refused_where_it_cannot_work() -> None:
+    app = App("shop", ttr="none")
+    task = app.task(name="export")(lambda: None)
+    assert task.handler.ttr_ms == 0
+    with pytest.raises(InvalidTask, match="only for a handler"):
+        task.options(ttr="none")
+    with pytest.raises(InvalidHandler, match='not possible with kind="pulled"'):
+        app.task(name="fetched", kind="pulled")(lambda: None)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 import pytest
 
+from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.node.coordinator.delays import RELOAD_MS
@@ -17,7 +19,7 @@ from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.operations import blocked
 from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.operations.stalls import StallWatch
-from oncekeeper.node.pools.events import AtWork
+from oncekeeper.node.pools.events import AtWork, Lengthy
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
@@ -133,6 +135,19 @@ def test_tasks_that_no_worker_takes_or_that_outrun_their_time_are_stuck(one: Wat
     assert one.after() == [("worker", 1)]
     one.at_work = lambda: AtWork(overdue={"pay": [task]})
     assert one.after() == [("overdue", 1)]
+
+
+def test_a_task_that_runs_far_longer_than_usual_is_shown_unless_it_reports_progress(one: Watched) -> None:
+    (task,) = one.world.submit("pay", 1)
+    steps = itertools.count()
+
+    def at_work(done: int) -> AtWork:
+        return AtWork(frozenset({"pay"}), lengthy=(Lengthy("pay", task, 9000, 5, TaskProgress(done)),))
+
+    one.at_work = lambda: at_work(next(steps))
+    assert one.after() == []
+    one.at_work = lambda: at_work(7)
+    assert one.after() == [("lengthy", 1)]
 
 
 def test_a_log_that_cannot_be_read_is_the_only_cause(one: Watched, monkeypatch: pytest.MonkeyPatch) -> None:

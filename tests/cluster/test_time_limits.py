@@ -1,0 +1,116 @@
+"""A real node tells of a time to run that is too short, and of a task without one that hangs."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.errors import TaskFailed
+from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.telemetry.stall import CAUSES
+from tests.support.cli_shop import oncekeeper
+from tests.support.real_cluster import ALONE
+
+APP = """
+import asyncio, time
+from pathlib import Path
+
+from oncekeeper import App
+
+app = App("letters", ttr="none", on_doubt="rerun")
+
+
+def work(name: str, hangs: bool) -> None:
+    with open(Path(__file__).with_name("effects"), "a") as file:
+        print(name, file=file)
+    while hangs:
+        time.sleep(0.01)
+
+
+@app.task(ttr=0.1, retries=0)
+def newsletter() -> None:
+    work("newsletter", True)
+
+
+@app.task
+def on_thread(hangs: bool) -> None:
+    work("on_thread", hangs)
+
+
+@app.task(kind="cpu")
+def on_cpu(hangs: bool) -> None:
+    work("on_cpu", hangs)
+
+
+@app.task(isolate=True)
+def isolated(hangs: bool) -> None:
+    work("isolated", hangs)
+
+
+@app.task
+async def on_loop(hangs: bool) -> None:
+    work("on_loop", False)
+    await asyncio.sleep(3600 * hangs)
+"""
+WITHOUT_LIMIT = ("isolated", "on_cpu", "on_loop", "on_thread")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    folder = tmp_path_factory.mktemp("time_limits")
+    (folder / "timed_letters.py").write_text(APP)
+    settings = {**ALONE, "stall_ms": 1000, "cpu_workers": 1}
+    create(folder / "oncekeeper-data", nodes=1, app="timed_letters:app", app_dir=folder, settings=settings)
+    oncekeeper(folder, "cluster", "up", "--detach")
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.syspath_prepend(folder)
+            patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
+            yield folder
+    finally:
+        sys.modules.pop("timed_letters", None)
+        oncekeeper(folder, "cluster", "down", "--timeout", "5")
+
+
+def shown(folder: Path, cause: str) -> list[dict[str, Any]]:
+    needs = oncekeeper(folder, "attention")["needs"]
+    return [need for need in needs if need["title"] == CAUSES[cause].title]
+
+
+def test_tasks_without_a_limit_that_hang_are_shown_and_can_be_stopped(folder: Path) -> None:
+    tasks = [getattr(importlib.import_module("timed_letters"), name) for name in WITHOUT_LIMIT]
+    for handle in [task.submit(False) for task in tasks]:
+        handle.result(timeout=60)
+    hanging = [task.submit(True) for task in tasks]
+    eventually("all are shown", lambda: [need["count"] for need in shown(folder, "lengthy")] == [4])
+    (need,) = shown(folder, "lengthy")
+    assert need["command"] in {f"oncekeeper why {handle.id}" for handle in hanging}
+    assert CAUSES["lengthy"].remedy in str(oncekeeper(folder, *need["command"].split()[1:])["summary"])
+    for handle in hanging:
+        handle.cancel(running=True)
+    eventually("all are cancelled", lambda: {handle.status() for handle in hanging} == {"cancelled"})
+    eventually("none is shown", lambda: not shown(folder, "lengthy"))
+    effects = [name for name in (folder / "effects").read_text().split() if name in WITHOUT_LIMIT]
+    assert sorted(effects) == sorted(2 * WITHOUT_LIMIT)
+
+
+def test_tasks_that_are_stopped_at_their_time_name_the_option_everywhere(folder: Path) -> None:
+    words = "its time to run (ttr=0.1s)"
+    handles = importlib.import_module("timed_letters").newsletter.submit_many([()] * 3)
+    for handle in handles:
+        with pytest.raises(TaskFailed) as failed:
+            handle.result(timeout=60)
+        assert words in str(failed.value)
+    why = oncekeeper(folder, "why", handles[0].id)
+    assert words in str(why["summary"])
+    assert words in str(why["story"])
+    assert any(words in path.read_text() for path in (folder / "oncekeeper-data").rglob("*.log"))
+    eventually("attention tells of it", lambda: shown(folder, "ttr"))
+    (need,) = shown(folder, "ttr")
+    assert f"letters.newsletter 3 times at {words}. {CAUSES['ttr'].remedy}" in need["detail"]
