@@ -1,4 +1,5 @@
-"""`dev`: one node for people who write handlers. It starts again when a file changes, and keeps no data.
+"""`dev`: one node for people who write handlers. It starts again when a file changes, and keeps no data. If the
+data directory has a cluster that `cluster up` made, `dev` uses that one instead, and deletes nothing.
 
 The next node's process is started in advance, and waits until it is needed. So a change takes effect within a
 second, although importing a node's modules takes about half a second.
@@ -14,6 +15,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,63 +23,163 @@ from pathlib import Path
 from types import FrameType
 from typing import Annotated
 
-from typer import Argument
+from typer import Argument, Option
 
 from oncekeeper.cli.api import connect_directory, directory_of
-from oncekeeper.cli.logs import LOOK_S, Line, RawOption, TailedLog, printer
+from oncekeeper.cli.console import running_link
+from oncekeeper.cli.logs import LOOK_S, Line, RawOption, TailedLog, merged, printer
 from oncekeeper.cli.options import AppDirOption, DirOption
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note
-from oncekeeper.cli.preparing import check_application
-from oncekeeper.cli.starting import wait_ready
+from oncekeeper.cli.preparing import app_named, check_application, open_log, prepare
+from oncekeeper.cli.starting import (
+    bring_down,
+    check_restart,
+    held_locks,
+    restart_nodes,
+    start_detached,
+    wait_ready,
+)
+from oncekeeper.connection.discovery import DEV_LOCK, DEV_MARK, DEV_TERMINAL
 from oncekeeper.declarations.includes import python_files
-from oncekeeper.node.cluster.directory import ClusterDirectory, create, exists
+from oncekeeper.node.cluster.directory import CONSOLE_LOCK, ClusterDirectory, create, exists, open_cluster
 from oncekeeper.node.cluster.locks import hold_lock, is_held
-from oncekeeper.node.cluster.spawning import spawn_node
+from oncekeeper.node.cluster.spawning import spawn, spawn_node
+from oncekeeper.node.cluster.supervisor import console_command, drain_s
+from oncekeeper.text.cutting import listed
 
-MARK = "made-by-dev"  # `dev` may delete a data directory that has this file
 NODE = "n1"
 START_S_MAX = 300.0
-DRAIN_MS_MAX = 5_000  # a change waits this long for running tasks
+END_S_MAX = 5.0  # Ctrl-C waits this long for running tasks. A change of the code waits until they have ended.
+HANDLERS_SHOWN = 20
 QUICK_S = 1.0  # if a stop takes longer, we tell the user why
 LOOK_AT_CODE_S = 0.2
+WAITING = (
+    "the new code starts when the running tasks have ended. To stop one: oncekeeper task cancel --running ID"
+)
 LOOK_SHARE_MAX = 0.03  # the share of the time that polling the files may take
-SETTINGS = {"drain_ms_max": DRAIN_MS_MAX, "log_executed": True}
 
 
 def dev(
-    app: Annotated[str, Argument(metavar="MODULE:APP", help="The application whose handlers run.")],
+    app: Annotated[
+        str,
+        Argument(
+            metavar="MODULE:APP", help="The application; a file or a module is enough if it is named app."
+        ),
+    ],
     app_dir: AppDirOption = None,
     dir: DirOption = None,
+    console: Annotated[
+        bool | None, Option(help="Start the web console; by default only at a terminal.")
+    ] = None,
     json: RawOption = False,
 ) -> int:
     """Run one node until Ctrl-C, start it again after each change of the code, and show what tasks say."""
+    app, app_dir = app_named(app, app_dir)
     directory, from_dir = directory_of(dir), (app_dir or Path.cwd()).resolve()
-    check_application(app, from_dir)
-    with data_directory(directory, app, from_dir) as cluster:
-        node = DevNode(cluster, printer(json, names_nodes=False))
+    is_kept = exists(directory) and not (directory / DEV_MARK).exists()
+    if not is_kept:
+        check_application(app, from_dir)
+    with contextlib.ExitStack() as stack:
+        if is_kept:
+            cluster = kept_cluster(directory, app, from_dir)
+        else:
+            cluster = stack.enter_context(data_directory(directory, app, from_dir))
+        stack.enter_context(hold_lock(directory / DEV_LOCK, f"`oncekeeper dev` with {directory}"))
+        show_logs(cluster, printer(json, names_nodes=False))
+        has_console = sys.stdout.isatty() and not json if console is None else console
+        stack.enter_context(web_console(cluster) if has_console else contextlib.nullcontext())
+        node = KeptNodes(cluster) if is_kept else DevNode(cluster)
+        stack.callback(node.end)
+        # After node.end, so that it is left first: the nodes wait for tasks, and so for the debugger.
+        stack.enter_context(lent_terminal(directory))
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, node.interrupt)
-        try:
+        with contextlib.suppress(KeyboardInterrupt):
             note(f"following changes of the code in {from_dir}; Ctrl-C stops")
-            follow(node, from_dir)
-        except KeyboardInterrupt:
-            note("stopping: running tasks finish; Ctrl-C once more kills them")
-        finally:
-            node.end()
+            follow(node, from_dir, Greeter(cluster, has_console))
     return DONE
 
 
-def follow(node: DevNode, app_dir: Path) -> None:
+def kept_cluster(directory: Path, app: str, app_dir: Path) -> ClusterDirectory:
+    """Opens a cluster that `cluster up` has made. Raises BadUsage if `dev` should not restart its nodes."""
+    cluster = open_cluster(directory)
+    if cluster.has_other_machines or (cluster.app, cluster.app_dir.resolve()) != (app, app_dir):
+        what = (
+            "on several machines" if cluster.has_other_machines else f"for {cluster.app} in {cluster.app_dir}"
+        )
+        raise BadUsage(f"{directory} has the tasks of a cluster {what}: name another directory with --dir")
+    note(f"using the cluster in {directory}, which keeps its tasks")
+    return cluster
+
+
+@contextlib.contextmanager
+def lent_terminal(directory: Path) -> Iterator[None]:
+    """Tells workers in which terminal they may open a debugger (worker/debugger.py)."""
+    file = directory / DEV_TERMINAL
+    file.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # standard input is no terminal
+        if os.tcgetpgrp(0) == os.getpgrp():  # in the background, what is typed is meant for the shell
+            file.write_bytes(os.fsencode(os.ttyname(0)))
+    try:
+        yield
+    finally:
+        file.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def web_console(cluster: ClusterDirectory) -> Iterator[None]:
+    """Runs a console, unless the cluster has one."""
+    if is_held(cluster.dir / CONSOLE_LOCK):
+        yield
+        return
+    with spawn(console_command(cluster), cluster.dir / "console.log") as process:
+        try:
+            yield
+        finally:
+            process.kill()  # it would wait for the requests of open pages; SQLite keeps its file whole
+
+
+class Greeter:
+    """Says that the code is ready. It names the console once, and the handlers whenever they have changed."""
+
+    def __init__(self, cluster: ClusterDirectory, has_console: bool) -> None:
+        self._cluster = cluster
+        self._has_console = has_console
+        self._handlers: list[str] = []
+
+    def greet(self, took_s: float) -> None:
+        directory = self._cluster.dir
+        handlers = [row["name"] for row in connect_directory(directory).get("/v1/handlers")["handlers"]]
+        if not self._handlers:
+            try:
+                note(
+                    f"console: {running_link(directory) if self._has_console else 'run `oncekeeper console`'}"
+                )
+            except CliError as error:
+                note(str(error))  # the node works without it
+        if handlers != self._handlers:
+            note(f"handlers: {listed(handlers, HANDLERS_SHOWN)}")
+        self._handlers = handlers
+        note(f"{self._cluster.app} is ready after {took_s:.1f} s")
+
+
+def follow(node: DevNode | KeptNodes, app_dir: Path, greeter: Greeter) -> None:
     """Starts the node again whenever the code has changed since the last start."""
     while True:
-        code = Code(app_dir)
-        node.start(code)
+        code, began = Code(app_dir), time.monotonic()
+        try:
+            node.start(code)
+            greeter.greet(time.monotonic() - began)
+        except Outdated:
+            pass  # the loop below names the files
+        except CliError as error:
+            note(f"{error}; waiting for a change")
         while not (names := code.changes()):
             if node.has_died():
                 break
             time.sleep(LOOK_S)
         else:
-            note(f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''} changed")
+            note(f"{listed(names, 3)} changed")
         node.stop()
 
 
@@ -114,19 +216,18 @@ class Code:
 @contextlib.contextmanager
 def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[ClusterDirectory]:
     """Makes a cluster of one node, and deletes it at the end."""
-    is_ours = (directory / MARK).exists()
+    is_ours = (directory / DEV_MARK).exists()
     if exists(directory) and not is_ours:
         raise BadUsage(
-            f"{directory} has the tasks of a cluster, and `dev` keeps no data: name another one with --dir"
+            f"{directory} has the tasks of a cluster now: run `dev` again"
         )
     if is_held(directory / "supervisor.lock"):
         raise BadUsage(f"`oncekeeper dev` runs already with {directory}: name another one with --dir")
     if is_ours:
         delete(directory)  # left by an earlier `dev` that was killed
-    cluster = create(
-        directory, nodes=1, app=app, app_dir=app_dir, settings=SETTINGS, tls=False, http_tls=False
-    )
-    (directory / MARK).touch()
+    cluster = create(directory, nodes=1, app=app, app_dir=app_dir, tls=False, http_tls=False)
+    (directory / DEV_MARK).touch()
+    open_log(cluster)  # now, so that programs can submit while the node starts
     with hold_lock(cluster.supervisor_lock, f"a supervisor of {directory}"):
         try:
             yield cluster
@@ -137,9 +238,9 @@ def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[Cluster
 
 
 def delete(directory: Path) -> None:
-    """Deletes a data directory that `dev` made. The file MARK is deleted last, so that the next `dev` can finish
+    """Deletes a data directory that `dev` made. The file DEV_MARK is deleted last, so that the next `dev` can finish
     the job if we are killed."""
-    for path in sorted(directory.iterdir(), key=lambda path: path.name == MARK):
+    for path in sorted(directory.iterdir(), key=lambda path: path.name == DEV_MARK):
         if path.is_dir():
             shutil.rmtree(path)
         else:
@@ -148,18 +249,14 @@ def delete(directory: Path) -> None:
 
 
 class DevNode:
-    def __init__(self, cluster: ClusterDirectory, show: Callable[[Line], None]) -> None:
+    def __init__(self, cluster: ClusterDirectory) -> None:
         self._cluster = cluster
-        self._show = show
-        self._log = TailedLog(cluster.node_dir(NODE) / "node.log")
         self._standby = self._spawn()
         self._node: subprocess.Popen[bytes] | None = None
         self._is_ending = False
-        threading.Thread(target=self._show_log, daemon=True).start()
 
     def start(self, code: Code) -> None:
-        """Starts the node with the code as it is now. Says why if that fails. Returns early if the code changes."""
-        began = time.monotonic()
+        """Starts the node with the present code. Raises CliError, or Outdated if the code changes."""
         node, self._standby = self._standby, self._spawn()
         self._node = node
         assert node.stdin is not None
@@ -175,14 +272,7 @@ class DevNode:
             if code.changes():
                 raise Outdated
 
-        try:
-            wait_ready(connect_directory(self._cluster.dir), START_S_MAX, look)
-        except Outdated:
-            return
-        except CliError as error:
-            note(f"{error}; waiting for a change")
-        else:
-            note(f"{self._cluster.app} is ready after {time.monotonic() - began:.1f} s")
+        wait_ready(connect_directory(self._cluster.dir), START_S_MAX, look)
 
     def has_died(self) -> bool:
         """Whether the node has ended after it was ready. If so, tells the user."""
@@ -191,16 +281,19 @@ class DevNode:
         note(f"the node ended with {self._node.returncode}, and starts again")
         return True
 
-    def stop(self) -> None:
-        """Lets running tasks finish. Those that take too long are in doubt then."""
+    def stop(self, wait_s: float | None = None) -> None:
+        """Lets running tasks finish. Kills the node if they take longer than ``wait_s``."""
         if self._node is None:
             return
         self._node.send_signal(signal.SIGTERM)
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self._node.wait(QUICK_S)
-        except subprocess.TimeoutExpired:
-            note(f"waiting for running tasks, at most {DRAIN_MS_MAX // 1000} s")
-            self._node.wait()
+            return
+        note(WAITING if wait_s is None else f"waiting for running tasks, at most {wait_s:g} s")
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._node.wait(wait_s)
+        self._node.kill()
+        self._node.wait()
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handles Ctrl-C. Only the first one raises KeyboardInterrupt, so that a second one cannot interrupt the
@@ -213,19 +306,69 @@ class DevNode:
 
     def end(self) -> None:
         self._is_ending = True
+        note("stopping: running tasks finish; Ctrl-C once more kills them")
         self._standby.kill()
         self._standby.wait()
-        self.stop()
+        self.stop(END_S_MAX)
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         return spawn_node(self._cluster, NODE, "--standby", stdin=subprocess.PIPE)
 
-    def _show_log(self) -> None:
+
+class KeptNodes:
+    """The nodes of a cluster that keeps its data. They run under their supervisor, and in the end they run only if
+    they did before."""
+
+    def __init__(self, cluster: ClusterDirectory) -> None:
+        self._cluster = cluster
+        self._has_started_them = False
+
+    def start(self, code: Code) -> None:
+        """Raises CliError, and leaves running nodes as they are, if the code cannot be loaded."""
+        cluster = self._cluster
+        if not is_held(cluster.supervisor_lock):
+            prepare(cluster.dir, app=None, app_dir=None, log={})
+            self._has_started_them = True
+            start_detached(cluster)
+            return
+        try:
+            check_restart(cluster)
+        except CliError as error:
+            raise CliError(f"{error}\nthe nodes still run the old code") from None
+        if connect_directory(cluster.dir).get("/v1/status")["tasks"]["running"]:
+            note(WAITING)
+        restart_nodes(cluster, cluster.here, START_S_MAX)
+
+    def has_died(self) -> bool:
+        return False  # the supervisor starts a node again
+
+    def stop(self) -> None:
+        """Does nothing: ``start`` stops the nodes, when it knows that the new code can be loaded."""
+
+    def interrupt(self, number: int, frame: FrameType | None) -> None:
+        raise KeyboardInterrupt
+
+    def end(self) -> None:
+        if self._has_started_them:
+            note("stopping: running tasks finish")
+            bring_down(self._cluster, drain_s(self._cluster, self._cluster.here[0]))
+        elif held_locks(self._cluster):
+            note("the cluster goes on running. To stop it: oncekeeper cluster down")
+
+
+def show_logs(cluster: ClusterDirectory, show: Callable[[Line], None]) -> None:
+    """Starts a thread that shows what the nodes log from now on."""
+    files = [TailedLog(cluster.node_dir(node) / "node.log") for node in cluster.here]
+    for file in files:
+        file.read()
+
+    def follow_logs() -> None:
         while True:
-            for line in self._log.read():
-                if is_of_interest(line):
-                    self._show(line)
+            for line in filter(is_of_interest, merged(files)):
+                show(line)
             time.sleep(LOOK_S)
+
+    threading.Thread(target=follow_logs, daemon=True).start()
 
 
 def is_of_interest(line: Line) -> bool:

@@ -11,6 +11,7 @@ import time
 from typing import Any
 
 from oncekeeper.cli.api import Api, connect_directory
+from oncekeeper.cli.changed_code import changed_code
 from oncekeeper.cli.console import running_link
 from oncekeeper.cli.output import DONE, FAILED, CliError, note, print_json, table_of
 from oncekeeper.cli.output import console as screen
@@ -21,6 +22,7 @@ from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, Event, Superviso
 from oncekeeper.text.words import counted, state_name
 
 LOOK_S = 0.5
+LOOK_AT_CODE_S = 2.0
 
 
 class Foreground:
@@ -97,6 +99,7 @@ class Foreground:
 
     async def _watch(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
+        look_at_code_s, warning = 0.0, ""
         while True:
             # Ask the cluster in a thread, because that blocks, and the supervisor must go on.
             rows, counts = await asyncio.to_thread(self._look)
@@ -114,6 +117,11 @@ class Foreground:
                     deadline = math.inf
                 else:
                     self._fail(why)
+            if self._ready and time.monotonic() > look_at_code_s:
+                look_at_code_s = time.monotonic() + LOOK_AT_CODE_S
+                before, warning = warning, await asyncio.to_thread(changed_code, self._api)
+                if warning and not before:
+                    self._say(warning)
             if self._live is not None:
                 self._live.update(_picture(rows, counts))
             await asyncio.sleep(LOOK_S)

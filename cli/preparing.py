@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from oncekeeper.cli.changed_code import keep_loaded
 from oncekeeper.cli.output import BadUsage, CliError, note
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.errors import LogUnusable
@@ -42,6 +43,10 @@ try:
     load_app(sys.argv[1], Path(sys.argv[2]))
     for module in forgotten(sys.argv[1], Path(sys.argv[2])):
         print("forgotten:", module)
+    for module in list(sys.modules.values()):
+        file = str(module.__dict__.get("__file__")) if type(module) is type(sys) else ""
+        if file.startswith(sys.argv[2]) and "site-packages" not in file:
+            print("loaded:", file)
 except ApplicationError as error:
     print(error, import_trace(error), sep="\\n", file=sys.stderr)
     sys.exit(1)
@@ -75,9 +80,9 @@ def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
     return f"{module}:{name or 'app'}", app_dir
 
 
-def check_application(app: str, app_dir: Path) -> None:
-    """Imports the application in a process of its own. Raises CliError if that fails,
-    before anything is started."""
+def check_application(app: str, app_dir: Path) -> list[str]:
+    """Imports the application in a process of its own. Returns the files below ``app_dir`` that this has loaded.
+    Raises CliError if it fails, before anything is started."""
     check_app(app)
     command = [sys.executable, "-P", "-c", CHECK_APP, app, str(app_dir)]
     tried = subprocess.run(command, capture_output=True, text=True, env=child_environment(), check=False)
@@ -93,6 +98,9 @@ def check_application(app: str, app_dir: Path) -> None:
             f"nodes will not know the tasks in {', '.join(modules)}, because nothing imports them. Name them "
             f"in the application: App(…, include={json.dumps(modules)})"
         )
+    return [
+        line.removeprefix("loaded: ") for line in tried.stdout.splitlines() if line.startswith("loaded: ")
+    ]
 
 
 def have_deployed_code(cluster: ClusterDirectory) -> bool:
@@ -132,7 +140,7 @@ def prepare(
         if not app:
             raise BadUsage(f"app is missing: {directory} is new, so say --app MODULE:APP")
         from_dir = as_named(app_dir)
-        check_application(app, from_dir)
+        loaded = check_application(app, from_dir)
         is_new = not directory.exists()
         cluster = create(
             directory,
@@ -152,6 +160,7 @@ def prepare(
             if is_new:
                 shutil.rmtree(directory)
             raise
+        keep_loaded(cluster.dir, loaded)
         return cluster
     cluster = open_cluster(directory)
     refuse_nodeless(cluster)
@@ -170,7 +179,7 @@ def prepare(
     for node in cluster.here:
         load_config(cluster.config_path(node))  # raise errors of the configuration before any node is started
     if not have_deployed_code(cluster) or app or app_dir:
-        check_application(wanted, from_dir)
+        keep_loaded(cluster.dir, check_application(wanted, from_dir))
     if history:
         check_history(history)
         open_history(history, cluster)

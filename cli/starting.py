@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.cli.api import Api, connect_directory
+from oncekeeper.cli.changed_code import keep_loaded
 from oncekeeper.cli.logs import TailedLog, parsed
 from oncekeeper.cli.output import BAD_USAGE, CliError, note, print_json
 from oncekeeper.cli.preparing import OUTPUT_LINES, check_application, have_deployed_code
@@ -236,7 +237,7 @@ def check_restart(cluster: ClusterDirectory) -> None:
     for node in cluster.here:
         load_tls(load_config(cluster.config_path(node)))
     if not have_deployed_code(cluster):
-        check_application(cluster.app, cluster.app_dir)
+        keep_loaded(cluster.dir, check_application(cluster.app, cluster.app_dir))
 
 
 class RestartWatch:

@@ -18,12 +18,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from oncekeeper.connection.discovery import DEV_LOCK
 from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config
 from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.node.cluster.files import ClusterError
 from oncekeeper.node.cluster.free_ports import is_this_machine
-from oncekeeper.node.cluster.locks import Locked, hold_lock
+from oncekeeper.node.cluster.locks import Locked, hold_lock, is_held
 from oncekeeper.node.cluster.log_files import rotate_own
 from oncekeeper.node.cluster.spawning import die_with
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG, EXIT_LOCKED, PULSE_S
@@ -123,7 +124,7 @@ def _run_loop(config: NodeConfig) -> int:
     from oncekeeper.raft.storage.store import StoreLost
 
     try:
-        return _run_on_best_loop(_tended(run_node(config), config.data_dir))
+        return _run_on_best_loop(_tended(run_node(config), config.data_dir, config.cluster_dir))
     except (LogUnusable, HistoryUnusable) as error:
         # The reason may be a full disk, so let the supervisor try again.
         raise ClusterError(str(error)) from error
@@ -153,20 +154,27 @@ def _run_loop(config: NodeConfig) -> int:
         raise Unfit(str(error)) from error
 
 
-async def _tended(node: Coroutine[Any, Any, int], data_dir: Path) -> int:
-    """Runs the node. Meanwhile rotates its log, and shows its supervisor that the event loop turns (``StopTime`` in
-    node/cluster/supervisor.py)."""
+async def _tended(node: Coroutine[Any, Any, int], data_dir: Path, cluster_dir: Path) -> int:
+    """Runs the node. Meanwhile rotates its log, shows its supervisor that the event loop turns (``StopTime`` in
+    node/cluster/supervisor.py), and notices whether `oncekeeper dev` runs."""
+    from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
+
+    def look_for_dev() -> None:
+        with suppress(OSError):
+            OutcomeLogger.is_watched = is_held(cluster_dir / DEV_LOCK)
 
     def tend() -> None:
         rotate_own(data_dir / "node.log")
         with suppress(OSError):  # a disk that fails stops the node in another way
             os.utime(data_dir / "node.lock")
+        look_for_dev()
 
     async def keep_tending() -> None:
         while True:
             await asyncio.sleep(PULSE_S)
             await asyncio.to_thread(tend)
 
+    look_for_dev()
     tending = asyncio.create_task(keep_tending())
     try:
         return await node

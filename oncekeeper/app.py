@@ -17,6 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.client import Client, Stored
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include
@@ -161,7 +162,8 @@ class Submitter(Generic[P, R]):
         if self._app.outbox is not None and self._app.outbox.takes_submits:
             client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
-        if client is not None and not is_mocked and client._never_waits(self._options):
+        is_plain = not is_mocked and client is not self._app._of_dev
+        if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
             if (task := client._single(self.handler.name, self._queue, body, self._options)) is not None:
@@ -434,6 +436,7 @@ class App:
         self._middleware: list[Middleware] = []
         self._cluster = cluster
         self._clients: dict[str, Client] = {}  # one at most
+        self._of_dev: Client | None = None  # that client, if `oncekeeper dev` has made its cluster
 
     @overload
     def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -630,7 +633,18 @@ class App:
         """The client of this application; it is made when it is first asked for."""
         # There is no lock here, because a forked child could inherit it locked. If two threads each make a client
         # at the same time, setdefault keeps one of them.
-        return self._clients.get("") or self._clients.setdefault("", Client(self._cluster))
+        client = self._clients.get("")
+        if client is None:
+            client = self._clients.setdefault("", made := Client(self._cluster))
+            if client is made and made.cluster.is_of_dev:
+                self._of_dev = made
+        elif client is self._of_dev:
+            # If `dev` was started again, take a new client. The old one's ids and handles mean nothing there.
+            found = find_cluster(client.cluster.directory)
+            if found.cluster_id != client.cluster_id:
+                client = self._clients[""] = Client(found)
+                self._of_dev = client if found.is_of_dev else None
+        return client
 
     def handle(self, task_id: TaskId | str) -> Handle[Any]:
         """Returns the handle of a task that was submitted earlier, by its ``id`` (a text) or ``task_id``."""

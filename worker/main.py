@@ -287,6 +287,12 @@ def serve_inout(
     serving.result()
 
 
+def on_breakpoint(*args: object, **options: object) -> None:
+    from oncekeeper.worker.debugger import stop_at  # not at the top: pdb is slow to import
+
+    stop_at(sys._getframe(1))
+
+
 def main(text: str) -> None:
     spec = msgspec.json.decode(text, type=Spec)
     leave_stopping_to_the_node()
@@ -296,6 +302,8 @@ def main(text: str) -> None:
     die_before_the_node()
     errors = redirect_output()
     workers.append(CurrentWorker(spec.node, spec.kind, spec.is_first))
+    if not os.environ.get("PYTHONBREAKPOINT"):
+        sys.breakpointhook = on_breakpoint
     inherited.pass_on()  # before the import, because the application may keep a reference to a pool's method
     try:
         with logging_to_node(errors) as when_loaded:

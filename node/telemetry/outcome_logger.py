@@ -12,22 +12,25 @@ import logging
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
+from typing import ClassVar
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.node.history.model import Attempt, Ending
+from oncekeeper.text.cutting import cut_bytes
 
 LINES_PER_S_MAX = 10  # of one handler, and one kind
 COUNT_AFTER_S = 1.0
+RESULT_BYTES_MAX = 500
 
 EXECUTED, FAILED, DEAD, UNSURE, HELD = (
     "executed",
     "failed, and will run again",
     "became a dead letter",
-    "may have run, and its check could not tell yet; it is asked again",
-    "may have run, and waits for a person",
+    "is in doubt, and its check could not tell yet; it is asked again",
+    "is in doubt, and waits for a person",
 )
-_KINDS = {Ending.RETRY: FAILED, Ending.DEAD: DEAD}
+_KINDS = {Ending.DONE: EXECUTED, Ending.RETRY: FAILED, Ending.DEAD: DEAD}
 _DONE = Ending.DONE
 _LEVELS = {EXECUTED: logging.INFO}
 _log = logging.getLogger("oncekeeper.tasks")
@@ -36,23 +39,26 @@ _log = logging.getLogger("oncekeeper.tasks")
 class OutcomeLogger:
     """Use it only on the node's event loop."""
 
+    is_watched: ClassVar[bool] = False
+    """Whether `oncekeeper dev` shows this node's log. Then executed tasks have lines, with their results."""
+
     def __init__(self, executed: bool = False, tells_errors: bool = True) -> None:
         """``tells_errors``: whether the lines have the texts of errors. These may quote the task's body, and the
         node's log is not encrypted."""
         self._tells_errors = tells_errors
-        self._kinds = _KINDS | {_DONE: EXECUTED} if executed else _KINDS
+        self._tells_executed = executed
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def ended(self, attempts: Iterable[Attempt]) -> None:
+        tells_executed = self._tells_executed or self.is_watched
         for attempt in attempts:
             # Nearly all attempts end with DONE. The first comparison saves the look-up for them.
-            if (attempt.ending is not _DONE or _DONE in self._kinds) and (
-                kind := self._kinds.get(attempt.ending)
-            ):
+            if (attempt.ending is not _DONE or tells_executed) and (kind := _KINDS.get(attempt.ending)):
                 why = attempt.error
                 if kind == EXECUTED and attempt.started_ms:
                     why = f"it took {attempt.ended_ms - attempt.started_ms} ms"
-                self._say(kind, attempt.handler, attempt.ids, why, attempt.attempt, attempt.trace)
+                results = attempt.results if self.is_watched and self._tells_errors else None
+                self._say(kind, attempt.handler, attempt.ids, why, attempt.attempt, attempt.trace, results)
 
     def park(self, tasks: Iterable[ParkedTask], handler: str) -> None:
         """Logs parked tasks that no attempt is recorded for: held suspects,
@@ -64,7 +70,14 @@ class OutcomeLogger:
         self._say(UNSURE, handler, ids, why)
 
     def _say(
-        self, kind: str, handler: str, ids: Ids | tuple[TaskId], why: str, attempt: int = 0, trace: str = ""
+        self,
+        kind: str,
+        handler: str,
+        ids: Ids | tuple[TaskId],
+        why: str,
+        attempt: int = 0,
+        trace: str = "",
+        results: tuple[bytes, ...] | None = None,
     ) -> None:
         level = _LEVELS.get(kind, logging.WARNING)
         if not _log.isEnabledFor(level):
@@ -75,10 +88,12 @@ class OutcomeLogger:
             asyncio.get_running_loop().call_later(COUNT_AFTER_S, self._count_others)
         room = max(0, LINES_PER_S_MAX - self._counts[kind, handler])
         self._counts[kind, handler] += len(ids)
-        for task_id in islice(ids, room):
-            task = id_text(task_id)
+        for at, task_id in enumerate(islice(ids, room)):
+            task, text = id_text(task_id), why
+            if results and results[at] != b"null":
+                text = f"{why}{why and ', and '}it returned {cut_bytes(results[at], RESULT_BYTES_MAX)}"
             about = {"task": task, "handler": handler, "attempt": attempt, "exception": trace}
-            _log.log(level, "task %s %s%s", task, kind, why and f": {why}", extra={"about": about})
+            _log.log(level, "task %s %s%s", task, kind, text and f": {text}", extra={"about": about})
 
     def _count_others(self) -> None:
         for (kind, handler), count in self._counts.items():

@@ -30,6 +30,9 @@ CA_INLINE = "base64:"
 """Begins a value of ONCEKEEPER_CA that has the certificates themselves (DER) and no path. So a program on another
 machine needs no file of the cluster."""
 DIRECTORY_DEFAULT = "oncekeeper-data"
+DEV_MARK = "made-by-dev"  # in a data directory that `oncekeeper dev` has made, and deletes when it ends
+DEV_LOCK = "dev.lock"  # `dev` holds it, also in the directory of a cluster that keeps its data
+DEV_TERMINAL = "dev.terminal"  # has the path of the terminal in which `dev` runs
 SECRET_BYTES = 32
 _URL = re.compile(r"""[\s"']*[A-Za-z][\w+.-]+(?::[\w+.-]+)?://""")  # also jdbc:postgresql://, and in quotes
 
@@ -70,6 +73,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     log: LogAddress | None = None
     """None: the cluster was given by addresses, so the client sends its tasks to a node."""
     wake_ports: tuple[int, ...] = ()
+    is_of_dev: bool = False
+    """Whether `oncekeeper dev` has made it. Each start of `dev` makes a new cluster in the same directory."""
 
     @property
     def addresses(self) -> list[str]:
@@ -254,4 +259,5 @@ def _by_directory(directory: Path) -> Cluster:
             encryption_keys=found.encryption_keys,
         ),
         wake_ports=tuple(node.wake for node in found.nodes.values() if node.wake),
+        is_of_dev=(directory / DEV_MARK).exists(),
     )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import pty
+import select
 import signal
 import subprocess
 import time
@@ -12,8 +14,9 @@ from typing import Any
 
 import pytest
 
+from oncekeeper import App
 from oncekeeper.chaos.harness.waiting import eventually
-from oncekeeper.cli.dev import MARK
+from oncekeeper.connection.discovery import DEV_MARK
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import APP, command, oncekeeper, show_task, write_app
 
@@ -54,12 +57,13 @@ def dev(tmp_path: Path) -> Iterator[Dev]:
 
 
 def test_each_change_of_the_code_takes_effect(dev: Dev) -> None:
-    dev.said("is ready")
+    dev.said("handlers: mini.add, mini.fail\nmini:app is ready")
     assert dev.add() == 3
     dev.edit("return a + b", "print('adding'); return a + b + 10\n\n\nprint('the application is imported')")
     dev.said("is ready", 2)
     assert dev.add() == 13
     dev.said("adding")
+    dev.said("and it returned 13")
     dev.said("the application is imported")
     dev.edit("return a + b", "return a +")
     dev.said("mini.py, line 9")
@@ -105,7 +109,7 @@ def test_an_impatient_person_leaves_nothing_that_hinders_the_next_dev(tmp_path: 
 def test_a_deletion_that_was_killed_is_finished_by_the_next_dev(tmp_path: Path) -> None:
     write_app(tmp_path)
     (tmp_path / "oncekeeper-data" / "log").mkdir(parents=True)
-    (tmp_path / "oncekeeper-data" / MARK).touch()
+    (tmp_path / "oncekeeper-data" / DEV_MARK).touch()
     dev = Dev(tmp_path)
     dev.said("is ready")
     dev.process.send_signal(signal.SIGTERM)
@@ -123,3 +127,95 @@ def test_a_killed_dev_leaves_nothing_that_hinders_the_next_one(tmp_path: Path) -
     assert following.add() == 3
     following.process.send_signal(signal.SIGTERM)
     assert following.process.wait(60) == 0
+
+
+# --- in a terminal ----------------------------------------------------------------------------------------------
+
+DEBUGGED = APP.replace("    return a + b", "    breakpoint()\n    return a + b").replace('"rerun")', '"hold", ttr=1)')
+
+
+class TerminalDev:
+    """The command in a terminal of its own, at which a person types."""
+
+    def __init__(self, folder: Path, *arguments: str) -> None:
+        self._terminal, theirs = pty.openpty()
+        self._shown = ""
+        self._process = subprocess.Popen(
+            ["setsid", "--ctty", *command("dev", *arguments)],
+            cwd=folder, env=child_environment(), stdin=theirs, stdout=theirs, stderr=theirs,
+        )  # fmt: skip
+        self._theirs = theirs
+
+    def shows(self, text: str) -> str:
+        """Waits for the text, and returns all that was shown since the last call, up to the text."""
+
+        def is_shown() -> bool:
+            while select.select([self._terminal], [], [], 0)[0]:
+                self._shown += os.read(self._terminal, 4096).decode(errors="replace")
+            return text in self._shown
+
+        eventually(f"the terminal shows {text!r}", is_shown)
+        before, _, self._shown = self._shown.partition(text)
+        return before
+
+    def type(self, text: str) -> None:
+        os.write(self._terminal, text.encode())
+
+    def __enter__(self) -> TerminalDev:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.type("\x03")
+        code = self._process.wait(60)
+        os.close(self._terminal)
+        os.close(self._theirs)
+        assert code == 0
+
+
+def add(a: int, b: int) -> int:
+    raise AssertionError("the worker has its own code")
+
+
+def test_a_debugged_task_outlasts_its_time_and_a_save_and_a_program_outlasts_dev(tmp_path: Path) -> None:
+    (tmp_path / "mini.py").write_text(DEBUGGED)
+    app = App("mini", cluster=tmp_path / "oncekeeper-data")
+    task = app.task(add)
+    with TerminalDev(tmp_path, "mini.py") as dev:
+        assert "/#/login/" in dev.shows("is ready")
+        handle = task.submit(20, 22)
+        dev.shows("(Pdb 1) ")
+        time.sleep(1)  # its whole time to run
+        (tmp_path / "mini.py").write_text(APP)
+        dev.shows("the new code starts when the running tasks have ended")
+        dev.type("p a * 1000\n")
+        dev.shows("20000")
+        dev.type("c\n")
+        dev.shows("it returned 42")
+        dev.shows("is ready")
+        assert [each["ending"] for each in handle.why()["attempts"]] == ["done"]
+    with TerminalDev(tmp_path, "mini", "--no-console") as dev:
+        dev.shows("is ready")
+        again = task.submit(1, 2)
+        assert (again.id, again.result(60)) == ("1", 3)
+    app.client.close()
+
+
+@pytest.mark.nightly
+def test_dev_uses_a_cluster_that_is_there_and_leaves_it_as_it_was(tmp_path: Path) -> None:
+    (tmp_path / "mini.py").write_text(DEBUGGED)
+    submit = ("submit", "mini.add", "--body", '{"a": 1, "b": 2}')
+    oncekeeper(tmp_path, "cluster", "up", "mini:app", "--nodes", "1", "--detach")
+    try:
+        assert oncekeeper(tmp_path, *submit, "--wait")["results"][0]["result"] == 3  # nobody debugs it
+        with TerminalDev(tmp_path, "mini", "--no-console") as dev:
+            dev.shows("is ready")
+            (tmp_path / "mini.py").write_text(APP.replace("a + b", "a - b"))
+            dev.shows("is ready")
+            oncekeeper(tmp_path, *submit)
+            dev.shows("it returned -1")
+    finally:
+        assert oncekeeper(tmp_path, "cluster", "down")["stopped"] == ["n1"]
+    with TerminalDev(tmp_path, "mini", "--no-console") as dev:
+        dev.shows("is ready")
+        assert oncekeeper(tmp_path, "status")["tasks"]["executed"] == 2
+    assert oncekeeper(tmp_path, "cluster", "down")["stopped"] == []

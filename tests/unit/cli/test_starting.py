@@ -130,7 +130,7 @@ def test_a_machine_that_has_lost_its_only_node_is_told_how_to_get_another(tmp_pa
 def test_a_node_that_has_lost_its_files_does_not_keep_the_others_down(
     cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: None)
+    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: [])
     shutil.rmtree(cluster.node_dir("n1"))
     prepared = prepare(cluster.dir, app=None, app_dir=None, log={})
     assert (prepared.staying, prepared.lost, prepared.has_other_machines) == (("n2", "n3"), ("n1",), False)
@@ -148,7 +148,7 @@ def test_a_machine_whose_only_node_was_removed_starts_nothing(cluster: ClusterDi
 def test_settings_that_a_node_would_refuse_are_refused_before_a_cluster_is_made_or_started(
     cluster: ClusterDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: None)
+    monkeypatch.setattr("oncekeeper.cli.preparing.check_application", lambda app, app_dir: [])
     file = cluster.config_path("n2")
     file.write_text(file.read_text().replace("format = 1", "format = 2"))
     with pytest.raises(ConfigError, match=r"n2.*: format=2 is newer than format=1"):

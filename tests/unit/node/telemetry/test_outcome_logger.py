@@ -36,7 +36,7 @@ async def test_thousands_of_failures_are_a_few_lines_and_a_number(
         *(f"task {n} failed, and will run again: ValueError: no such card" for n in range(1, 11)),
         *(f"task {n} became a dead letter: ValueError: no such card" for n in range(1, 11)),
         "task 5000 became a dead letter: ValueError: no such card",
-        "task 9 may have run, and waits for a person: the handler asks for a person",
+        "task 9 is in doubt, and waits for a person: the handler asks for a person",
         "2990 more tasks of shop.charge: failed, and will run again",
         "1990 more tasks of shop.charge: became a dead letter",
     ]
