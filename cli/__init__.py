@@ -1,8 +1,8 @@
 """The command line. Scripts rely on its commands, on the output with ``--json``, and on its exit codes.
 
-Exit codes: 0 done, 1 failed, 2 bad usage, 3 cluster unreachable, 4 unknown whether tasks were stored, 130
-interrupted. With ``--json``, standard output gets exactly one JSON document, also for an error (``{"error":
-…}``). Texts for people then go to standard error.
+Exit codes: 0 done, 1 failed, 2 bad usage, 3 cluster unreachable, 4 unknown whether tasks were stored, 5 stored
+but not ended, 130 interrupted. With ``--json``, standard output gets exactly one JSON document, also for an error
+(``{"error": …}``). Texts for people then go to standard error.
 
 Commands like ``status`` are run often, also in loops, so they must start fast. That is why their modules import
 rich, asyncio and most of the product inside their functions.

@@ -218,9 +218,7 @@ def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[Cluster
     """Makes a cluster of one node, and deletes it at the end."""
     is_ours = (directory / DEV_MARK).exists()
     if exists(directory) and not is_ours:
-        raise BadUsage(
-            f"{directory} has the tasks of a cluster now: run `dev` again"
-        )
+        raise BadUsage(f"{directory} has the tasks of a cluster now: run `dev` again")
     if is_held(directory / "supervisor.lock"):
         raise BadUsage(f"`oncekeeper dev` runs already with {directory}: name another one with --dir")
     if is_ours:
@@ -238,8 +236,8 @@ def data_directory(directory: Path, app: str, app_dir: Path) -> Iterator[Cluster
 
 
 def delete(directory: Path) -> None:
-    """Deletes a data directory that `dev` made. The file DEV_MARK is deleted last, so that the next `dev` can finish
-    the job if we are killed."""
+    """Deletes a data directory that `dev` made. DEV_MARK is deleted last, so that the next `dev` can finish the
+    job if we are killed."""
     for path in sorted(directory.iterdir(), key=lambda path: path.name == DEV_MARK):
         if path.is_dir():
             shutil.rmtree(path)

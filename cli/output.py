@@ -18,6 +18,7 @@ FAILED = 1
 BAD_USAGE = 2
 UNREACHABLE = 3
 UNKNOWN = 4  # a submit whose answer was lost: the tasks may have been stored
+NOT_ENDED = 5  # `submit --wait`: the tasks are stored, but one is in doubt, or has not ended in time
 INTERRUPTED = 130  # 128 + SIGINT, as in shells; typer returns it after Ctrl-C
 
 CELL_CHARS_MAX = 10_000
@@ -57,7 +58,7 @@ class BadUsage(CliError):
 
 
 def print_json(document: object) -> None:
-    sys.stdout.write(printable(_json_text(document)) + "\n")
+    sys.stdout.write(printable(json_text(document)) + "\n")
     sys.stdout.flush()
 
 
@@ -104,11 +105,11 @@ def cell_text(cell: object) -> str:
     if isinstance(cell, int):
         return f"{cell:,}"
     if isinstance(cell, dict | list):
-        return _json_text(cell)
+        return json_text(cell)
     return str(cell)
 
 
-def _json_text(value: object) -> str:
+def json_text(value: object) -> str:
     from oncekeeper.cli import digits  # not at the top: `oncekeeper --help` would wait for msgspec
 
     return digits.encode(value).decode()

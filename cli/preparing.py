@@ -30,6 +30,7 @@ from oncekeeper.node.cluster.directory import (
 from oncekeeper.node.cluster.locks import hold_lock
 from oncekeeper.node.cluster.spawning import child_environment
 from oncekeeper.node.history.model import HistoryAway
+from oncekeeper.text.words import counted
 
 OUTPUT_LINES = 12
 """How much of a program's output is shown if it fails."""
@@ -171,8 +172,8 @@ def prepare(
     _refuse_other_log(cluster, log)
     if nodes is not None and nodes != len(cluster.peers):
         raise BadUsage(
-            f"nodes={nodes}: {directory} has {len(cluster.peers)} nodes; start them, and then change that by: "
-            "oncekeeper node add, or node remove NODE"
+            f"nodes={nodes}: {directory} has {counted(len(cluster.peers), 'node')}; to change that, start it "
+            "and run: oncekeeper node add, or node remove NODE"
         )
     wanted = app or cluster.app
     from_dir = as_named(app_dir) if app or app_dir else cluster.app_dir

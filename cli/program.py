@@ -14,41 +14,50 @@ from typing import Annotated, Any
 
 import typer
 from typer import Option
+from typer.core import TyperGroup
 
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, INTERRUPTED, CliError, note, print_json
 from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
 
-COMMANDS = {
+GROUPS = {
     # name: (module of this folder : its typer.Typer or function, help text)
-    "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
-    "dev": ("dev:dev", "Run one node for development. It reloads changed code, and keeps no data."),
-    "logs": ("logs:logs", "Show the logs of this machine's nodes and their handlers."),
-    "status": ("status:status", "Count the tasks in each state."),
-    "attention": ("status:attention", "Show what needs a person, and which command helps."),
-    "errors": ("status:errors", "Show why tasks failed, grouped by cause."),
-    "nodes": ("status:nodes", "List the nodes, with their roles, addresses and problems."),
-    "wait": (
-        "status:wait",
-        "Wait until the cluster is idle. It does not wait for suspects, but counts them.",
-    ),
-    "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),
-    "task": ("tasks:task_app", "Single tasks."),
-    "why": ("tasks:why", "Explain what happened to a task, or what it waits for."),
-    "suspect": ("suspects:suspect_app", "Tasks whose holder was lost before they were settled."),
-    "queue": ("queues:queue_app", "Queues: their limits, and whether they are consumed."),
-    "handlers": ("queues:list_handlers", "List the handlers, and whether their tasks are short or long."),
-    "schedule": ("schedules:schedule_app", "Tasks at set times."),
-    "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
-    "console": ("console:console", "Print a link that signs you in to the web console."),
-    "node": ("machines:node_app", "Join a cluster with this machine, or run one node in the foreground."),
-    "backup": ("backups:backup_app", "Backups of a running cluster."),
-    "config": ("clusters:config_app", "A node's configuration."),
-    "access": ("access:access_app", "People and programs with a key of their own."),
-    "token": ("access:token", "Print a token that has only the rights of one role."),
-    "metrics": ("access:metrics", "Print the part of prometheus.yml that scrapes this cluster."),
-    "certs": ("certs:certs_app", "The cluster's certificates."),
-    "keys": ("keys:keys_app", "The keys that encrypt tasks."),
+    "Run your application": {
+        "dev": ("dev:dev", "Run it while you write code: reloads, shows results, and stops at breakpoints."),
+        "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
+        "console": ("console:console", "Print a link that signs you in to the web console."),
+        "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
+    },
+    "Work with tasks": {
+        "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),
+        "why": ("tasks:why", "Explain what happened to a task, or what it waits for."),
+        "task": ("tasks:task_app", "Show, list, cancel, retry and reschedule tasks."),
+        "suspect": ("suspects:suspect_app", "List the tasks in doubt, and decide whether they took effect."),
+        "queue": ("queues:queue_app", "List, pause and resume queues, and set their limits."),
+        "schedule": ("schedules:schedule_app", "Run tasks at set times."),
+        "wait": ("status:wait", "Wait until the cluster is idle. It does not wait for a person's decision."),
+    },
+    "See what is going on": {
+        "status": ("status:status", "Count the tasks in each state."),
+        "attention": ("status:attention", "Show what needs a person, and which command helps."),
+        "errors": ("status:errors", "Show why tasks failed, grouped by cause."),
+        "logs": ("logs:logs", "Show the logs of this machine's nodes and their handlers."),
+        "handlers": ("queues:list_handlers", "List the handlers, and whether their tasks are short or long."),
+        "nodes": ("status:nodes", "List the nodes, with their roles, addresses and problems."),
+    },
+    "Operate a cluster": {
+        "node": ("machines:node_app", "Join a cluster with this machine, or run one node in the foreground."),
+        "config": ("clusters:config_app", "A node's configuration."),
+        "backup": ("backups:backup_app", "Backups of a running cluster."),
+        "metrics": ("access:metrics", "Print the part of prometheus.yml that scrapes this cluster."),
+    },
+    "Security": {
+        "access": ("access:access_app", "People and programs with a key of their own."),
+        "token": ("access:token", "Print a token that has only the rights of one role."),
+        "certs": ("certs:certs_app", "The cluster's certificates."),
+        "keys": ("keys:keys_app", "The keys that encrypt tasks."),
+    },
 }
+COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
 START_NODES = frozenset({"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start"})
 """Commands that need Linux."""
 NEED_POSIX = frozenset({"backup", "certs", "cluster", "config", "console", "dev", "logs", "node"})
@@ -62,6 +71,18 @@ modules inside their functions."""
 USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
 
 
+class Program(TyperGroup):
+    """Lists the commands by GROUPS. Those of plugins come last."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        others = [name for name, each in self.commands.items() if name not in COMMANDS and not each.hidden]
+        width = max(map(len, self.commands))
+        for title, names in [*GROUPS.items(), ("Try and test", others)]:
+            if rows := [(name.ljust(width), self.commands[name].get_short_help_str()) for name in names]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+
 def build(asked: str | None = None) -> typer.Typer:
     """Returns the program with the command that was asked for; all others have only a name and a summary.
 
@@ -69,6 +90,7 @@ def build(asked: str | None = None) -> typer.Typer:
     """
     program = typer.Typer(
         name="oncekeeper",
+        cls=Program,
         context_settings={"help_option_names": ["--help", "-h"]},
         pretty_exceptions_enable=False,
         # The list of all commands is plain text, because importing Rich would double the time that it takes.

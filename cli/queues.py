@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli.api import Api, connect, quoted
+from oncekeeper.cli import completion
+from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import CliError, note, print_json, print_table, tell
+from oncekeeper.cli.task_page import ttr_text
 from oncekeeper.declarations.limits import rate_text
+from oncekeeper.text.cutting import listed
+from oncekeeper.text.hints import did_you_mean
+from oncekeeper.text.words import span_text
 
 queue_app = Typer(no_args_is_help=True)
-NameArgument = Annotated[str, Argument(metavar="NAME")]
+NameArgument = Annotated[str, Argument(metavar="NAME", autocompletion=completion.queues)]
+NewOption = Annotated[bool, Option("--new", help="Accept a queue that the cluster does not know yet.")]
 LIMITS = ("rate", "concurrency", "weight", "reserved")
 
 
@@ -31,7 +39,7 @@ def list_queues(cluster: ClusterOption = None, json: JsonOption = False) -> None
         rows.append(
             (row["queue"], row["waiting"], row["running"], *limits, paused_by, ", ".join(row["handlers"]))
         )
-    print_table(("queue", "waiting", "running", *LIMITS, "paused", "handlers"), rows)
+    print_table(("queue", "waiting#", "running#", *LIMITS, "paused by", "handlers"), rows)
 
 
 @queue_app.command("set")
@@ -50,7 +58,7 @@ def set_limits(
     as_declared: Annotated[
         bool, Option("--as-declared", help="Go back to what the application declares.")
     ] = False,
-    new: Annotated[bool, Option("--new", help="Accept a queue that the cluster does not know yet.")] = False,
+    new: NewOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -82,23 +90,30 @@ def list_handlers(cluster: ClusterOption = None, json: JsonOption = False) -> No
     if json:
         print_json(answer)
         return
-    print_table(
-        ("handler", "kind", "length", "run ms", "cpu ms", "MB", "rate", "concurrency", "priority", "why"),
-        [
-            (
-                row["name"],
-                "async" if row["is_async"] else row["measured"]["kind"],
-                row["measured"]["length"] or "unknown",
-                row["measured"]["mean_ms"] if row["measured"]["tasks"] else None,
-                row["measured"]["computed_ms"],
-                _megabytes(row["measured"]["memory_bytes"]),
-                rate_text(row["starts"], row["window_ms"]) or None,
-                row["concurrency"] or None,
-                row["priority"],
-                "; ".join(dict.fromkeys((row["measured"]["why"], row["measured"]["why_kind"]))),
-            )
-            for row in answer["handlers"]
-        ],
+    for row in answer["handlers"]:
+        # Show the times of the node that has run most of these tasks. The one that we asked may have run none.
+        times = [other["measured"] for other in (row, *others) if other["name"] == row["name"]]
+        memory = {"memory_bytes": row["measured"]["memory_bytes"]}
+        row["measured"] = max(times, key=lambda measured: measured["tasks"]) | memory
+    columns = ("handler", "queue", "kind", "time to run", "length", "takes#", "computes#", "MB#")
+    print_table((*columns, "rate", "concurrency", "priority", "why"), map(_handler_cells, answer["handlers"]))
+
+
+def _handler_cells(row: dict[str, Any]) -> tuple[object, ...]:
+    measured = row["measured"]
+    return (
+        row["name"],
+        row["queue"],
+        "async" if row["is_async"] else measured["kind"],
+        ttr_text(row["ttr_ms"]),
+        measured["length"] or "not known yet",
+        span_text(measured["mean_ms"]) if measured["tasks"] else None,
+        None if measured["computed_ms"] is None else span_text(measured["computed_ms"]),
+        _megabytes(measured["memory_bytes"]),
+        rate_text(row["starts"], row["window_ms"]) or None,
+        row["concurrency"] or None,
+        row["priority"],
+        "; ".join(dict.fromkeys((measured["why"], measured["why_kind"]))),
     )
 
 
@@ -107,31 +122,39 @@ def _megabytes(memory_bytes: int | None) -> float | None:
 
 
 @queue_app.command("pause")
-def pause(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+def pause(
+    name: NameArgument, new: NewOption = False, cluster: ClusterOption = None, json: JsonOption = False
+) -> None:
     """Start no more tasks of a queue. Running tasks continue."""
-    api = connect(cluster)
-    tell(api.act(f"/v1/queues/{quoted(name)}/pause"), json, f"queue {name} is paused")
-    _note_if_unused(api, name)
+    _switch("pause", name, new, cluster, json)
 
 
 @queue_app.command("resume")
-def resume(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+def resume(
+    name: NameArgument, new: NewOption = False, cluster: ClusterOption = None, json: JsonOption = False
+) -> None:
     """Start the tasks of a paused queue again."""
+    _switch("resume", name, new, cluster, json)
+
+
+def _switch(verb: str, name: str, is_new: bool, cluster: str | None, json: bool) -> None:
+    """Nodes accept every name, because a queue may be paused before its first task. So a name that looks like a
+    typing error is refused here. Otherwise the queue that the user meant would stay as it is."""
     api = connect(cluster)
-    tell(api.act(f"/v1/queues/{quoted(name)}/resume"), json, f"queue {name} is consumed")
-    _note_if_unused(api, name)
-
-
-def _note_if_unused(api: Api, name: str) -> None:
-    """Warns if nothing uses this queue. Every name is a valid queue, so the nodes accept a mistyped name, and the
-    queue that the user meant stays unchanged."""
-    try:
-        rows = api.get("/v1/queues", local=1)["queues"]
-    except CliError:
-        return  # the change is made, so the command must not fail
-    used = [row["queue"] for row in rows if row["handlers"] or row["waiting"] or row["running"]]
-    if name not in used and any(row["handlers"] for row in rows):
-        note(f"no handler names the queue {name}; did you mean one of these: {', '.join(used)}?")
+    known: list[str] = []
+    with suppress(CliError):  # a pause may be urgent, and must not depend on this list
+        for local in () if is_new else (1, None):  # ask the other nodes only if this one does not know the name
+            if name not in known:
+                known = [row["queue"] for row in api.get("/v1/queues", local=local)["queues"]]
+    if known and name not in known:
+        # "shard-2" is no typing error for "shard-1".
+        others = [each for each in known if re.sub(r"\d", "", each) != re.sub(r"\d", "", name)]
+        if question := did_you_mean(name, others):
+            raise CliError(
+                f"there is no queue {name}; {question} Nothing was changed. If it is new, add --new"
+            )
+        note(f"warning: no handler or task has the queue {name} yet; there are {listed(known, 20)}")
+    tell(api.act(f"/v1/queues/{quoted(name)}/{verb}"), json, f"queue {name} is {verb}d")
 
 
 @queue_app.command("skip")

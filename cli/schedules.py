@@ -7,13 +7,15 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
+from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
 from oncekeeper.cli.submit import body_of, duration_ms
+from oncekeeper.message.times import duration_text
 
 schedule_app = Typer(no_args_is_help=True)
-NameArgument = Annotated[str, Argument(metavar="NAME")]
+NameArgument = Annotated[str, Argument(autocompletion=completion.schedules, metavar="NAME")]
 
 
 CatchUp = StrEnum("CatchUp", "NONE LATEST ALL")
@@ -22,14 +24,16 @@ CatchUp = StrEnum("CatchUp", "NONE LATEST ALL")
 @schedule_app.command("put")
 def put(
     name: NameArgument,
-    handler: Annotated[str, Option(help="As in shop.report.")],
+    handler: Annotated[str, Option(help="As in shop.report.", autocompletion=completion.handlers)],
     cron: Annotated[str | None, Option(help="Five fields, as in '0 9 * * mon-fri'.")] = None,
     every: Annotated[str | None, Option(help="An interval, as in 10s or 1h30m.")] = None,
     tz: Annotated[
         str | None, Option(help="The time zone of --cron, as in Europe/Berlin; UTC if not given.")
     ] = None,
     body: Annotated[str | None, Option(help="A JSON object: the handler's arguments.")] = None,
-    queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
+    queue: Annotated[
+        str | None, Option(help="Instead of the handler's own queue.", autocompletion=completion.queues)
+    ] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
     catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
     cluster: ClusterOption = None,
@@ -78,7 +82,9 @@ def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = F
     if json:
         print_json(answer)
     else:
-        rows = [(key, str(value)) for key, value in answer.items() if value is not None]
+        shown = {"body": "arguments", "ttr_ms": "time to run"}
+        answer["ttr_ms"] = duration_text(answer["ttr_ms"]) if answer["ttr_ms"] else "that of its handler"
+        rows = [(shown.get(key, key), value) for key, value in answer.items() if value not in (None, "")]
         print_table(("field", "value"), rows)
 
 

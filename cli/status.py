@@ -12,6 +12,7 @@ import msgspec
 from typer import Option
 
 from oncekeeper.cli.api import Api, connect
+from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.options import ClusterOption, JsonOption, seconds
 from oncekeeper.cli.output import (
     DONE,
@@ -27,6 +28,7 @@ from oncekeeper.cli.output import (
 )
 from oncekeeper.message.times import duration_text
 from oncekeeper.node.telemetry.stall import WAY_OUT, Stall, told
+from oncekeeper.text.words import counted, counted_in, state_name
 
 STATES = ("waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled")
 UNFINISHED = ("waiting", "delayed", "running")
@@ -107,13 +109,13 @@ def errors(
             (row["cause"], row["failed"], dead, row["last"], ", ".join(row["handlers"]), row["title"])
         )
     if rows:
-        print_table(("cause", "failed#", "dead#", "last", "handlers", "error"), rows)
+        print_table(("cause", "failed#", "dead letters#", "last", "handlers", "error"), rows)
     else:
-        print(f"no task has failed in {hours} hours")
+        print(f"no task has failed in the last {counted(hours, 'hour')}")
     if answer["unreachable"]:
         note(f"{', '.join(answer['unreachable'])} did not answer: failures there may be missing")
     if any(row["dead"] for row in answer["errors"]):
-        note("retry the dead ones of a cause: oncekeeper task retry --cause CAUSE")
+        note("retry the dead letters of a cause: oncekeeper task retry --cause CAUSE")
 
 
 def status(
@@ -121,7 +123,8 @@ def status(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    answer = connect(cluster).get("/v1/status", local=1 if local else None)
+    api = connect(cluster)
+    answer = api.get("/v1/status", local=1 if local else None)
     if json:
         print_json(answer)
     elif local:
@@ -130,14 +133,16 @@ def status(
     else:
         # Without a quorum no node owns a partition, so nobody knows which of the log's tasks have ended.
         counts = answer["tasks"] | ({} if answer["fresh"] else dict.fromkeys(UNFINISHED, "unknown"))
-        print_table(("state", "tasks#"), [(state, counts[state]) for state in STATES])
+        print_table(("state", "tasks#"), [(state_name(state), counts[state]) for state in STATES])
         for text in _remarks(answer):
             note(text)
+        note_changed_code(api)
 
 
 def _remarks(answer: dict[str, Any]) -> Iterator[str]:
     if answer["held"]:
-        yield f"{answer['held']:,} suspects wait for a person: oncekeeper suspect list"
+        held = counted(answer["held"], "task in doubt waits", "tasks in doubt wait")
+        yield f"{held} for a person: oncekeeper suspect list"
     yield from _stuck(answer)
     for row in answer["nodes"]:
         if row.get("lacks"):
@@ -208,12 +213,12 @@ def wait(
     if (rows := last.get("outbox", 0)) != 0:
         parts.append("the outbox cannot be read" if rows is None else f"{rows:,} in the outbox")
     unfinished = ", ".join(parts) if last.get("fresh", True) else "there is no quorum: oncekeeper attention"
-    why = f"not idle after {timeout or 0:g} s: {unfinished or 'a suspect, a partition or a ruling is on its way'}"
+    why = f"not idle after {timeout or 0:g} s: {unfinished or 'a decision or a partition is on its way'}"
     if json:
         document: dict[str, Any] = {"idle": idle_now, "waited_ms": waited_ms, "tasks": counts}
         print_json(document if idle_now else {"error": why} | document)
     elif idle_now:
-        rest = ", ".join(f"{counts[state]:,} {state}" for state in STATES if counts[state])
+        rest = ", ".join(counted_in(counts[state], state) for state in STATES if counts[state])
         print(f"idle after {waited_ms / 1000:.1f} s: {rest or 'no tasks'}")
     else:
         note(f"error: {why}")

@@ -15,14 +15,18 @@ from typing import Annotated, Any
 import msgspec
 from typer import Argument, Option
 
+from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, Unanswered, connect
-from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
-from oncekeeper.cli.output import UNKNOWN, BadUsage, CliError, note, print_json
+from oncekeeper.cli.changed_code import note_changed_code
+from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text, seconds
+from oncekeeper.cli.output import DONE, UNKNOWN, BadUsage, CliError, note, print_json
+from oncekeeper.cli.results import wait_for_results
 from oncekeeper.cli.status import progress
 from oncekeeper.cli.task_files import body_in, opened, tasks_in
 from oncekeeper.text import units
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import BadText
+from oncekeeper.text.words import counted
 
 BATCH_TASKS = 2_000
 BATCH_BYTES = 1 << 20
@@ -37,11 +41,16 @@ IfFails = StrEnum("IfFails", "WAIT CANCEL RUN")
 
 
 def submit(
-    handler: Annotated[str | None, Argument(help="As in `shop.charge`; optional with --file.")] = None,
+    handler: Annotated[
+        str | None,
+        Argument(help="As in `shop.charge`; optional with --file.", autocompletion=completion.handlers),
+    ] = None,
     body: Annotated[str | None, Option(help="A JSON object: the handler's arguments.")] = None,
     key: Annotated[str | None, Option(help="Idempotency key: the same key runs once.")] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
-    queue: Annotated[str | None, Option(help="Instead of the handler's own queue.")] = None,
+    queue: Annotated[
+        str | None, Option(help="Instead of the handler's own queue.", autocompletion=completion.queues)
+    ] = None,
     priority: Annotated[int | None, Option(help="From -100 to 100, instead of the handler's own.")] = None,
     delay: Annotated[str | None, Option(help="Run it after this delay: 10s, 30m, 2d.")] = None,
     at: Annotated[
@@ -52,12 +61,12 @@ def submit(
         Option(help="Wait for these tasks: 17, or 100-199. May be repeated."),
     ] = None,
     if_fails: Annotated[
-        IfFails | None, Option(help="What to do if a task of --after is dead or cancelled.")
+        IfFails | None, Option(help="What to do if a task of --after is a dead letter, or cancelled.")
     ] = None,
     then: Annotated[
         Then | None, Option(help="When it is due: run at once (the default), or take its turn in the queue.")
     ] = None,
-    count: Annotated[int, Option(help="Submit the same body this many times.")] = 1,
+    count: Annotated[int, Option(help="Submit the same arguments this many times.")] = 1,
     file: Annotated[
         Path | None,
         Option(help="A file of task messages, one per line or a JSON array; - is standard input."),
@@ -66,9 +75,16 @@ def submit(
         int | None,
         Option("--id", help="Repeat a submit whose answer was lost: the id of its first task."),
     ] = None,
+    wait: Annotated[bool, Option("--wait", help="Wait for the end, and print the result as JSON.")] = False,
+    timeout: Annotated[
+        float | None,
+        Option(parser=seconds, help="With --wait: stop waiting after this time. The task goes on."),
+    ] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
-) -> None:
+) -> int:
+    if timeout is not None and not (wait and timeout >= 0):
+        raise BadUsage("--timeout goes with --wait, and must not be negative. The task's own limit is --ttr")
     common: dict[str, Any] = {
         "handler": handler,
         "queue": queue,
@@ -92,24 +108,25 @@ def submit(
         else:
             total, tasks = _file_tasks(stack, file, common)
         shown = not json and total > BATCH_TASKS
-        ids, duplicates, past = _submit_all(connect(cluster), tasks, total, first_id, shown)
-    if json:
-        print_json({"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {}))
-        return
-    if past:
-        is_one = past == 1
-        note(
-            "due lies in the past: it runs now"
-            if is_one
-            else f"{past:,} due times lie in the past: they run now"
-        )
+        api = connect(cluster)
+        ids, duplicates, past = _submit_all(api, tasks, total, first_id, shown)
+    submitted = {"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {})
+    if not json:
+        if past:
+            note(f"{counted(past, 'task is', 'tasks are')} due in the past, and will run now")
+        # With --wait, standard output has only the results.
+        (note if wait else print)(_submitted_text(ids, duplicates, "submitted task " if wait else ""))
+        note_changed_code(api)
+    elif not wait:
+        print_json(submitted)
+    return wait_for_results(api, submitted, timeout, json) if wait else DONE
+
+
+def _submitted_text(ids: list[str], duplicates: int, before_one: str) -> str:
     if len(ids) == 1:
-        print(f"{ids[0]} (was there already)" if duplicates else ids[0])
-    else:
-        known = f", {duplicates:,} were there already" if duplicates else ""
-        print(f"submitted {len(ids):,} tasks{known}")
-        if ids:
-            print(f"from {ids[0]} to {ids[-1]}")
+        return f"{before_one}{ids[0]}{' (was there already)' if duplicates else ''}"
+    known = f", {counted(duplicates, 'was', 'were')} there already" if duplicates else ""
+    return f"submitted {len(ids):,} tasks{known}" + (f"\nfrom {ids[0]} to {ids[-1]}" if ids else "")
 
 
 def due_text(delay: str | None, at: str | None, name: str = "at") -> str | None:
@@ -204,7 +221,8 @@ def _submit_all(
                 error = _unknown(refused, batch) if is_unknown else _in_place(refused, batch)
                 if ids:
                     # Say which tasks were stored, so that the user can leave them out in the next attempt.
-                    text = f"{error}; {len(ids)} tasks were stored before, the last is {ids[-1]}"
+                    stored = counted(len(ids), "task was", "tasks were")
+                    text = f"{error}; {stored} stored before, the last is {ids[-1]}"
                     raise CliError(text, error.code, **error.details) from refused
                 raise error from refused
             ids += answer["ids"]

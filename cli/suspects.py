@@ -7,6 +7,7 @@ from typing import Annotated, Any, cast
 
 from typer import Argument, Option, Typer
 
+from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, user_name
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import (
@@ -20,6 +21,7 @@ from oncekeeper.cli.output import (
     print_table,
 )
 from oncekeeper.cli.tasks import checked_id
+from oncekeeper.text.words import counted, in_state, span_text
 
 RULE_MAX = 1_000  # suspects ruled by one request
 CHECK_MAX = 100  # checks asked by one request
@@ -35,46 +37,61 @@ def list_suspects(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """List the suspects, with what is known of each."""
+    """List the tasks in doubt, with what is known of each."""
     answer = connect(cluster).get("/v1/suspects", limit=limit, after=after)
     if json:
         print_json(answer)
         return
-    columns = ("id", "handler", "fence#", "node", "why", "since", "waits for")
+    columns = ("id", "handler", "fence#", "node", "cause", "since", "waits for")
     print_table(columns, [_cells(row) for row in answer["suspects"]])
-    note(f"{counted(answer['total'], 'suspect')}, of them waiting for a person: {answer['held']:,}")
+    note(
+        f"{counted(answer['total'], 'task')} in doubt; {counted(answer['held'], 'waits', 'wait')} for a person"
+    )
     if answer["next"]:
         note(f"there are more: --after {answer['next']}")
 
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     reason = row["reason"] or "no reason was given"
-    waits_for = f"a person: {reason}" if row["held"] else "testimony or check"
-    since = f"{row['since_ms_ago'] / 1000:.1f} s ago"
-    return row["id"], row["handler"], row["fence"], row["node"], row["why"], since, waits_for
+    waits_for = f"a person: {reason}" if row["held"] else "evidence"
+    since = f"{span_text(row['since_ms_ago'])} ago"
+    return (
+        row["id"],
+        row["handler"],
+        row["fence"],
+        row["node"],
+        row.get("doubt") or row["why"],
+        since,
+        waits_for,
+    )
 
 
 @suspect_app.command("rule")
 def rule(
     ids: Annotated[
-        list[str] | None, Argument(metavar="[ID]…", help="The suspects; - reads ids from standard input.")
+        list[str] | None,
+        Argument(
+            metavar="[ID]…",
+            help="The tasks; - reads ids from standard input.",
+            autocompletion=completion.ids("suspect"),
+        ),
     ] = None,
-    executed: Annotated[bool, Option("--executed", help="They took effect: they are done.")] = False,
+    executed: Annotated[bool, Option("--executed", help="They took effect: they count as executed.")] = False,
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
-    all_of_them: Annotated[bool, Option("--all", help="All suspects that wait for a person now.")] = False,
+    all_of_them: Annotated[bool, Option("--all", help="All tasks that wait for a person now.")] = False,
     fence: Annotated[
-        int | None, Option(help="For one ID: rule only if the suspect still has this fence.")
+        int | None, Option(help="For one ID: rule only if the task still has this fence.")
     ] = None,
     reason: Annotated[str, Option(help="How you know; it is kept with the task.")] = "",
     by: Annotated[str | None, Option(help="Who says so; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Decide whether suspects took effect. You cannot undo this."""
+    """Decide whether tasks in doubt took effect. You cannot undo this."""
     if executed == not_executed:
         raise BadUsage("say either --executed or --not-executed")
     if bool(ids) == all_of_them:
-        raise BadUsage("name the suspects, or say --all")
+        raise BadUsage("name the tasks, or say --all")
     if not reason:
         raise BadUsage("reason is missing: --reason says how you know, for whoever asks why later")
     if fence is not None and (ids == ["-"] or len(ids or []) != 1):
@@ -98,25 +115,32 @@ def rule(
     ruled = len(outcomes) - len(missed)
     if json:
         document: dict[str, Any] = {"ruled": ruled, "outcomes": outcomes}
-        print_json({"error": f"{len(missed)} were no suspects"} | document if missed else document)
+        print_json(
+            {"error": f"{counted(len(missed), 'task was', 'tasks were')} not in doubt"} | document
+            if missed
+            else document
+        )
     else:
-        print(f"ruled {counted(ruled, 'suspect')}: {verdict.replace('_', ' ')}")
+        print(f"ruled {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
         for each in missed:
-            note(f"{each['id']}: {each['outcome']}")
+            note(f"{each['id']}: {_outcome_text(each['outcome'])}")
     return FAILED if missed else DONE
 
 
 @suspect_app.command("check")
 def check(
-    ids: Annotated[list[str] | None, Argument(metavar="[ID]…", help="The suspects.")] = None,
-    all_of_them: Annotated[bool, Option("--all", help="All suspects that wait for a person now.")] = False,
+    ids: Annotated[
+        list[str] | None,
+        Argument(metavar="[ID]…", help="The tasks.", autocompletion=completion.ids("suspect")),
+    ] = None,
+    all_of_them: Annotated[bool, Option("--all", help="All tasks that wait for a person now.")] = False,
     by: Annotated[str | None, Option(help="Who asks; by default your user name.")] = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Call the checks again, for suspects that wait for a person because their check could not tell."""
+    """Call the checks again, for tasks that wait for a person because their check could not tell."""
     if bool(ids) == all_of_them:
-        raise BadUsage("name the suspects, or say --all")
+        raise BadUsage("name the tasks, or say --all")
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
     wanted = [checked_id(each) for each in ids or []]
@@ -125,12 +149,21 @@ def check(
     open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)
     if json:
         document = {"outcomes": outcomes}
-        print_json({"error": f"{open_ones} are still in doubt"} | document if open_ones else document)
+        print_json(
+            {"error": f"{counted(open_ones, 'task is', 'tasks are')} still in doubt"} | document
+            if open_ones
+            else document
+        )
     else:
         for each in outcomes:
-            print(one_line(f"{each['id']}: {each['outcome']}"))
+            print(one_line(f"{each['id']}: {_outcome_text(each['outcome'])}"))
         note(f"decided: {len(outcomes) - open_ones}, still in doubt: {open_ones}")
     return FAILED if open_ones else DONE
+
+
+def _outcome_text(outcome: str) -> str:
+    before, _, state = outcome.partition(": ")
+    return f"not in doubt: it is {in_state(state)}" if before == "no suspect" and state else outcome
 
 
 def _ask_of(
@@ -149,10 +182,6 @@ def _ask_of(
                 raise
             outcomes += cast(Any, error.details["outcomes"])
     return outcomes
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _held_suspects(api: Api) -> dict[str, int]:

@@ -10,7 +10,9 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
+from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, quoted
+from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
 from oncekeeper.cli.output import (
     DONE,
@@ -24,7 +26,9 @@ from oncekeeper.cli.output import (
     tell,
 )
 from oncekeeper.cli.submit import due_text, duration_ms
+from oncekeeper.cli.task_page import print_page
 from oncekeeper.dedup.ids import parse_id
+from oncekeeper.text.words import counted, counted_in, state_name
 
 RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until their leases have ended
 STOP_S = 10.0  # as in oncekeeper/connection/queries.py
@@ -34,10 +38,18 @@ MANY_S = 20.0
 task_app = Typer(no_args_is_help=True)
 
 
-ShownState = StrEnum("ShownState", "WAITING DELAYED RUNNING SUSPECT EXECUTED DEAD CANCELLED BLOCKED")
-IdArgument = Annotated[str, Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.")]
+STATES = "waiting delayed blocked running executed dead-letter in-doubt cancelled dead suspect"
+ShownState = StrEnum("ShownState", [(word, word) for word in STATES.split()])  # type: ignore[misc]
+ASKED_AS = {"dead-letter": "dead", "in-doubt": "suspect"}
+IdArgument = Annotated[
+    str,
+    Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.", autocompletion=completion.ids()),
+]
 IdArguments = Annotated[
-    list[str], Argument(metavar="ID...", help="Digits, or k and 32 hexadecimal digits each.")
+    list[str],
+    Argument(
+        metavar="ID...", help="Digits, or k and 32 hexadecimal digits each.", autocompletion=completion.ids()
+    ),
 ]
 
 
@@ -55,19 +67,14 @@ def task_path(text: str) -> str:
 
 @task_app.command("show")
 def show(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Show what is known of a task."""
+    """Show a task: its state, arguments, result and attempts."""
     path = task_path(task_id)
-    answer = connect(cluster).get(path)
+    api = connect(cluster)
+    answer = api.get(path)
     if json:
         print_json(answer)
     else:
-        rows = [(key, _shown(value)) for key, value in answer.items() if value not in (None, "", [], {})]
-        print_table(("field", "value"), rows)
-
-
-def _shown(value: Any) -> object:
-    # Show fences, offsets and so on without thousands separators.
-    return str(value) if isinstance(value, int) and not isinstance(value, bool) else value
+        print_page(api, answer)
 
 
 @task_app.command("tree")
@@ -82,7 +89,8 @@ def _drawn(branch: dict[str, Any], first: str, rest: str) -> Iterator[str]:
     """Yields the lines of a branch. ``first`` stands before its own line, and ``rest`` before those below it."""
     total = sum(branch["states"].values())
     states = ", ".join(
-        state if total == 1 else f"{count:,} {state}" for state, count in branch["states"].items()
+        state_name(state) if total == 1 else counted_in(count, state)
+        for state, count in branch["states"].items()
     )
     yield f"{first}{branch['ids']} {branch['handler'] or '(its message is no longer kept)'}: {states}"
     parts = list(branch["before"])
@@ -124,7 +132,9 @@ def reschedule(
 
 @task_app.command("retry")
 def retry(
-    task_ids: Annotated[list[str] | None, Argument(metavar="ID...")] = None,
+    task_ids: Annotated[
+        list[str] | None, Argument(metavar="ID...", autocompletion=completion.ids("dead"))
+    ] = None,
     cause: Annotated[
         str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")
     ] = None,
@@ -132,7 +142,7 @@ def retry(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Let dead or cancelled tasks run again, from their first attempt."""
+    """Let dead letters or cancelled tasks run again, from their first attempt."""
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
@@ -140,14 +150,14 @@ def retry(
     api = connect(cluster)
     ids = _dead_of(api, str(cause))
     if dry_run:
-        tell({"ids": ids}, json, f"{len(ids):,} dead tasks would run again")
+        tell({"ids": ids}, json, f"{counted(len(ids), 'dead letter')} would run again")
         return DONE
     done, refused = 0, []
     for at in range(0, len(ids), MANY):
         answer = api.act("/v1/tasks/retry", MANY_S, ids=ids[at : at + MANY])
         done += answer["done"]
         refused += answer["refused"]
-    tell({"done": done, "refused": refused}, json, f"{done:,} tasks may run again")
+    tell({"done": done, "refused": refused}, json, f"{counted(done, 'task')} may run again")
     for row in () if json else refused:
         note(f"{row['id']}: {row['error']}")
     return FAILED if refused else DONE
@@ -184,6 +194,8 @@ def _steer(
     command fails at the end."""
     paths = {task_id: task_path(task_id) for task_id in task_ids}
     api = connect(cluster)
+    if verb == "retry" and not json:
+        note_changed_code(api)
     answers: list[dict[str, Any]] = []
     refused: list[CliError] = []
     for task_id, path in paths.items():
@@ -204,11 +216,15 @@ def _steer(
     return FAILED if refused else DONE
 
 
-@task_app.command("list")
+@task_app.command("list", context_settings={"token_normalize_func": lambda word: word.replace(" ", "-")})
 def list_tasks(
     state: Annotated[ShownState | None, Option()] = None,
-    queue: Annotated[str | None, Option(help="Only tasks of this queue.")] = None,
-    handler: Annotated[str | None, Option(help="Only tasks of this handler.")] = None,
+    queue: Annotated[
+        str | None, Option(help="Only tasks of this queue.", autocompletion=completion.queues)
+    ] = None,
+    handler: Annotated[
+        str | None, Option(help="Only tasks of this handler.", autocompletion=completion.handlers)
+    ] = None,
     error: Annotated[str | None, Option(help="A part of the error's text.")] = None,
     cause: Annotated[
         str | None, Option(help="Only tasks that failed with this cause (`oncekeeper errors`).")
@@ -227,21 +243,22 @@ def list_tasks(
     json: JsonOption = False,
 ) -> None:
     """Find tasks. The newest come first; delayed ones are in the order of their due times."""
+    wanted = state and ASKED_AS.get(state, str(state))
     if limit < 1:
         raise BadUsage(f"limit={limit} must be at least 1")
     more: dict[str, Any] = {"handler": handler, "error": error, "cause": cause}
     more |= {"since": _past("since", since), "until": _past("until", until)}
     if due_before is not None:
-        if state is not ShownState.DELAYED:
+        if wanted != "delayed":
             raise BadUsage("--due-before goes with --state delayed")
         is_time = "-" in due_before or "T" in due_before
         delay, at = (None, due_before) if is_time else (due_before, None)
         more["due_before"] = due_text(delay, at, "due-before")
-    answer = connect(cluster).get("/v1/tasks", state=state, queue=queue, limit=limit, after=after, **more)
+    answer = connect(cluster).get("/v1/tasks", state=wanted, queue=queue, limit=limit, after=after, **more)
     if json:
         print_json(answer)
         return
-    print_tasks(answer["tasks"], *(("due",) if state is ShownState.DELAYED else ()))
+    print_tasks(answer["tasks"], *(("due",) if wanted == "delayed" else ()))
     if answer["unreachable"]:
         note(f"{', '.join(answer['unreachable'])} did not answer: tasks may be missing")
     if answer.get("next"):
@@ -267,6 +284,7 @@ def _past(name: str, text: str | None) -> str | None:
 
 def print_tasks(rows: list[dict[str, Any]], *more: str) -> None:
     columns = ("id", "state", "queue", "handler", "attempt#", "node", "error", *more)
+    rows = [row | {"state": row.get("state_name") or state_name(row["state"])} for row in rows]
     print_table(columns, [[row.get(name.rstrip("#")) for name in columns] for row in rows])
 
 
@@ -279,8 +297,11 @@ def why(
     json: JsonOption = False,
 ) -> None:
     path = f"{task_path(task_id)}/why"
-    answer = connect(cluster).get(path)
+    api = connect(cluster)
+    answer = api.get(path)
     lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
     if verbose and answer.get("summary"):
         lines = [*lines, "", *answer["story"]]
     tell(answer, json, "\n".join(map(one_line, lines)))
+    if not json:
+        note_changed_code(api)

@@ -12,6 +12,7 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
@@ -640,10 +641,10 @@ class App:
                 self._of_dev = made
         elif client is self._of_dev:
             # If `dev` was started again, take a new client. The old one's ids and handles mean nothing there.
-            found = find_cluster(client.cluster.directory)
-            if found.cluster_id != client.cluster_id:
-                client = self._clients[""] = Client(found)
-                self._of_dev = client if found.is_of_dev else None
+            with suppress(NoCluster):  # `dev` does not run, and the old client refuses to submit
+                if (found := find_cluster(client.cluster.directory)).cluster_id != client.cluster_id:
+                    client = self._clients[""] = Client(found)
+                    self._of_dev = client if found.is_of_dev else None
         return client
 
     def handle(self, task_id: TaskId | str) -> Handle[Any]:

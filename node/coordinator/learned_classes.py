@@ -147,6 +147,8 @@ class LearnedClasses:
             return "the application declares it"
         if length == UNKNOWN:
             return f"only {run.tasks} of {SURE_TASKS} tasks were measured"
+        if length == SHORT and run.us > LONG_US:
+            return "earlier tasks were short, and it becomes long if more tasks run as long as the last ones"
         if run.tasks < SURE_TASKS:
             return "another node has measured it"
         runs = f"its tasks run for {run.us / 1000:.1f} ms on average"

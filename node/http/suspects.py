@@ -80,9 +80,7 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
         why = f"; {lost_again} ran again since and are in doubt under another fence: look again" * bool(
             lost_again
         )
-        raise ApiError(
-            409, f"none of the {len(words)} is a suspect under its fence{why}", "ids", outcomes=words
-        )
+        raise ApiError(409, f"none of these tasks is in doubt under its fence{why}", "ids", outcomes=words)
     return RulingsAnswer(ruled, words)
 
 

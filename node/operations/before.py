@@ -52,7 +52,7 @@ def blocked_by(ledger: Ledger, batch: TaskBatch, forgotten: Container[TaskId]) -
     if failed is not None and batch.if_fails in ("", "wait"):
         return f"task {id_text(failed)}, which comes before it, is {state_of(ledger, failed)}"
     if awaited is not None and awaited in forgotten:
-        return f"task {id_text(awaited)}, which comes before it, is dead, and long forgotten by the ledger"
+        return f"task {id_text(awaited)}, which comes before it, is a dead letter, and long forgotten by the ledger"
     return ""
 
 

@@ -56,15 +56,15 @@ Refusals = dict[TaskId, ApiError]
 """The tasks that a request did not change, and why."""
 
 _TOO_LATE = {
-    "running": "it is running, or about to, and can no longer be stopped",
-    "suspect": "its holder was lost and it may have run: rule on the suspect instead",
+    "running": "it is running, or about to; to stop it, cancel with `running` (--running)",
+    "suspect": "it is in doubt, and may have run: decide that with `oncekeeper suspect rule`",
     "executed": "it is executed already",
-    "dead": "it failed for good already; nothing of it will run",
+    "dead": "it is a dead letter, and will not run again by itself",
     "cancelled": "it is cancelled; nothing of it will run",
 }
 _NOT_DEAD = {
     "executed": "it is executed, for good",
-    "suspect": "it is a suspect: rule on it instead",
+    "suspect": "it is in doubt: decide that with `oncekeeper suspect rule`",
     "running": "it is running, or about to",
 }
 

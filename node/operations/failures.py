@@ -43,7 +43,7 @@ class CauseRow(msgspec.Struct, kw_only=True):
     by_hour: Annotated[list[int], Meta(description="failed attempts, the present hour last")]
     handlers: Annotated[list[str], Meta(description="the one that failed most comes first")] = []
     failed: Annotated[int, Meta(description="attempts")] = 0
-    dead: Annotated[int, Meta(description="tasks that gave up and have not been retried")] = 0
+    dead: Annotated[int, Meta(description="dead letters that have not been retried")] = 0
     dead_more: Annotated[bool, Meta(description="there may be more; not all were looked at")] = False
     dead_since: Annotated[str | None, Meta(description="when the first of them gave up")] = None
     dead_handlers: Annotated[list[str], Meta(description="the handlers of these tasks")] = []

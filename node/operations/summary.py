@@ -41,8 +41,10 @@ def shown_state(facts: Facts) -> str:
     """Returns the state as people see it, with "paused", "blocked" and "retrying" as states of their own."""
     if facts.state == "delayed" and facts.standing.why == "retry":
         return "retrying"
-    if facts.state == "waiting" and facts.before is not None:
-        return "blocked"
+    if facts.state == "waiting" and (before := facts.before) is not None:
+        first = before.state if before.first is None else before.first[1]
+        if first in ("dead", "cancelled", "expired", "forgotten"):
+            return "blocked"
     return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
 
 
@@ -187,7 +189,7 @@ def _waiting(facts: Facts) -> Iterator[str]:
         yield queue or (sooner if state == "delayed" and facts.due_ms and facts.before is None else "")
         return
     yield f" in queue {facts.queue}" if state == "waiting" and facts.queue else ""
-    if state == "blocked":
+    if facts.before is not None:
         yield waits_for(facts.before).replace("It is blocked: task", "Task", 1)
         yield queue
         return

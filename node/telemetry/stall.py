@@ -70,7 +70,7 @@ CAUSES: Final = {
         "Tasks wait for a task that was cancelled, or has expired",
         "Cancel them, or retry it if it has not expired.",
     ),
-    "dead": Advice("Tasks wait for a task that gave up", "Retry it, or cancel them."),
+    "dead": Advice("Tasks wait for a dead letter", "Retry it, or cancel them."),
 }
 """The most harmful first."""
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"

@@ -32,6 +32,8 @@ def with_and(words: Sequence[str]) -> str:
 
 def span_text(milliseconds: float) -> str:
     """Returns a length of time, rounded for people: "35 ms", "1.5 s", "12 minutes", "2.5 hours", "3 days"."""
+    if 0 < milliseconds < 1:
+        return f"{milliseconds:.1g} ms"
     if round(milliseconds) < 1000:
         return f"{max(0, round(milliseconds))} ms"
     for unit, unit_ms, digits, below in (

@@ -89,16 +89,17 @@ def read_until(process: subprocess.Popen[str], text: str) -> str:
 def pid_of_its_node(terminal: Terminal, key: str) -> str:
     """Waits until a worker has the task that takes half a minute."""
     eventually(
-        "the task has started", lambda: "has handed it to a worker" in terminal.run(f"oncekeeper why {key}")
+        "the task has started",
+        lambda: "has handed it to a worker" in terminal.run(f"oncekeeper why -v {key}"),
     )
-    (node,) = re.findall(r"Node (\w+) has handed", terminal.run(f"oncekeeper why {key}"))
+    (node,) = re.findall(r"Node (\w+) has handed", terminal.run(f"oncekeeper why -v {key}"))
     return next(str(each["pid"]) for each in terminal.ask("nodes")["nodes"] if each["node"] == node)
 
 
 def test_the_tutorial_sends_each_letter_once_although_a_node_is_killed(terminal: Terminal) -> None:
     follow(terminal, BEGIN)
     assert "3 nodes run letters:app" in follow(terminal, NODES)[0]
-    assert follow(terminal, SUBMIT)[2].split() == output(SUBMIT).partition("executed\n")[2].split()
+    assert sorted("".join(follow(terminal, SUBMIT)).split()) == sorted(output(SUBMIT).split())
     assert follow(terminal, REFUSED, expect=1) == [output(REFUSED)]
     _, post = examples("start/tutorial.md", "python")
     (terminal.folder / "post.py").write_text(post)
@@ -115,7 +116,7 @@ def test_the_tutorial_rules_on_a_suspect_and_lets_tasks_run_later(terminal: Term
     follow(terminal, NODES)
     submit, why, kill = commands_of(DORA)
     pid = pid_of_its_node(terminal, terminal.run(submit).strip())
-    assert terminal.run(why).endswith("has handed it to a worker.\n")
+    assert "(letters.ring_doorbell) is running on node " in terminal.run(why)
     terminal.run(kill.replace("12453", pid))
     eventually("the task waits for a person", lambda: terminal.ask("status")["held"] == 1)
     assert follow(terminal, RULE)[1] == output(RULE).splitlines(keepends=True)[-1]
@@ -146,6 +147,7 @@ def test_the_readme_runs_its_task(terminal: Terminal) -> None:
     node.wait(60)
     terminal.run(up)
     read_until(terminal.start(console), "http://127.0.0.1:8300/#/login/")
+    read_until(terminal.start(dev), "letters:app is ready")
 
 
 def test_the_shop_with_fastapi_charges_an_order(terminal: Terminal) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper import App
+from oncekeeper import App, OncekeeperError
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import DEV_MARK
 from oncekeeper.node.cluster.spawning import child_environment
@@ -131,7 +131,9 @@ def test_a_killed_dev_leaves_nothing_that_hinders_the_next_one(tmp_path: Path) -
 
 # --- in a terminal ----------------------------------------------------------------------------------------------
 
-DEBUGGED = APP.replace("    return a + b", "    breakpoint()\n    return a + b").replace('"rerun")', '"hold", ttr=1)')
+DEBUGGED = APP.replace("    return a + b", "    breakpoint()\n    return a + b").replace(
+    '"rerun")', '"hold", ttr=1)'
+)
 
 
 class TerminalDev:
@@ -193,6 +195,8 @@ def test_a_debugged_task_outlasts_its_time_and_a_save_and_a_program_outlasts_dev
         dev.shows("it returned 42")
         dev.shows("is ready")
         assert [each["ending"] for each in handle.why()["attempts"]] == ["done"]
+    with pytest.raises(OncekeeperError):
+        task.submit(0, 0)
     with TerminalDev(tmp_path, "mini", "--no-console") as dev:
         dev.shows("is ready")
         again = task.submit(1, 2)

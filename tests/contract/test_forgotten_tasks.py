@@ -135,7 +135,7 @@ async def test_a_task_behind_a_forgotten_dead_letter_is_listed_as_blocked_with_w
 
     rows = (await call.get("/v1/tasks?state=blocked")).body["tasks"]
     assert [(row["id"], row["error"]) for row in rows] == [
-        ("2", "task 1, which comes before it, is dead, and long forgotten by the ledger")
+        ("2", "task 1, which comes before it, is a dead letter, and long forgotten by the ledger")
     ]
     assert f"`oncekeeper task {advice}`" in (await call.get("/v1/tasks/2/why")).body["story"][-1]
 

@@ -107,8 +107,8 @@ def test_without_json_a_person_gets_a_table(asking, capsys):
         asking("status", nodes=[node])
         assert run(["status"]) == 0
     said = capsys.readouterr()
-    assert "executed   1,234" in said.out
-    assert "1 suspects wait for a person" in said.err
+    assert "executed     1,234" in said.out
+    assert "1 task in doubt waits for a person" in said.err
 
 
 def test_a_person_learns_that_all_depends_on_the_only_voter(asking, capsys):
@@ -234,7 +234,7 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
         (["why", "x1"], "id='x1' must be decimal digits, or 'k' and 32 hexadecimal digits"),
         (["task", "list", "--state", "odd"], "Invalid value for '--state'"),
         (["suspect", "rule", "1"], "say either --executed or --not-executed"),
-        (["suspect", "rule", "--executed"], "name the suspects, or say --all"),
+        (["suspect", "rule", "--executed"], "name the tasks, or say --all"),
         (["suspect", "rule", "1", "--executed"], "reason is missing"),
         (["wait"], "--idle is missing"),
         (["demo", "--orders", "3"], "orders=3 must be from 100"),
@@ -411,7 +411,7 @@ def test_a_ruling_that_misses_a_suspect_is_a_failure(asking):
 
 def test_a_ruling_under_an_old_fence_says_that_the_task_was_lost_again(asking):
     outcomes = [{"id": "1", "outcome": "lost again"}]
-    refused = (409, {"error": "none of the 1 is a suspect", "field": "ids", "outcomes": outcomes})
+    refused = (409, {"error": "none of these tasks is in doubt", "field": "ids", "outcomes": outcomes})
     with serving({"POST /v1/suspects/rule": refused}) as node:
         told = ["--fence", "3", "--executed", "--reason", "r"]
         code, document, _ = asking("suspect", "rule", "1", *told, nodes=[node])

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from oncekeeper import App, Client, Handle, NoCluster
+from oncekeeper.cli.api import connect
+from oncekeeper.cli.changed_code import changed_code, keep_loaded
 from oncekeeper.cli.output import BadUsage
-from oncekeeper.cli.preparing import app_named
+from oncekeeper.cli.preparing import app_named, check_application
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.text.hints import RESTART, not_registered
-from tests.support.cli_shop import oncekeeper
+from tests.support.cli_shop import oncekeeper, write_app
 
 
 def send() -> None: ...
@@ -86,3 +90,20 @@ def test_an_application_may_be_named_by_its_file(tmp_path: Path, monkeypatch: py
     assert app_named("src/shop/tasks.py:main", None) == ("shop.tasks:main", tmp_path / "src")
     with pytest.raises(BadUsage, match="there is no file"):
         app_named("leters.py", None)
+
+
+def test_changed_code_is_named_until_the_nodes_are_restarted(
+    stopped: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_app(stopped.parent)
+    (stopped.parent / "other.py").touch()
+    api = connect(stopped)
+    monkeypatch.setattr(api, "get", lambda path: {"code": ""})
+    keep_loaded(stopped, check_application("mini:app", stopped.parent))
+    later = (time.time() + 5,) * 2
+    os.utime(stopped.parent / "other.py", later)
+    assert changed_code(api) == ""
+    os.utime(stopped.parent / "mini.py", later)
+    assert changed_code(api).startswith("mini.py changed after the nodes started")
+    monkeypatch.setattr(api, "get", lambda path: {"code": "mini-1.0 (3)"})
+    assert changed_code(api) == ""

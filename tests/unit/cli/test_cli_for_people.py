@@ -1,0 +1,134 @@
+"""What people read: `task show`, `why`, `submit --wait`, the list of commands, and what the tab key offers."""
+
+import json
+
+import pytest
+
+from oncekeeper.cli.program import GROUPS, build, run
+from tests.support.cli_server import serving
+
+FAILED = {
+    "attempt": 1, "node": "n2", "started": "2026-05-28T20:26:40.012Z", "ended": "2026-05-28T20:26:41.512Z",
+    "ending": "retry", "result": None, "error": "OSError: no", "trace": "Traceback\nOSError: no\n", "waited_ms": 12,
+}  # fmt: skip
+TASK = {
+    "id": "7", "state": "delayed", "state_name": "retrying", "handler": "shop.pay", "queue": "money", "key": None,
+    "body": {"order": 4711}, "ttr_ms": 0, "submitted": "2026-05-28T20:26:40.000Z", "submitted_by": "web.py",
+    "attempt": 2, "held": False, "attempts": [FAILED], "summary": ["It is retrying."],
+}  # fmt: skip
+
+
+@pytest.fixture
+def node(monkeypatch):
+    answers = {
+        "GET /v1/tasks/7": (200, TASK),
+        "GET /v1/tasks/7/why": (200, TASK | {"story": ["Node n2 claimed it."]}),
+        "GET /v1/tasks": (200, {"tasks": [{"id": "7", "state": "suspect"}], "unreachable": []}),
+        "GET /v1/handlers": (200, {"handlers": [{"name": "shop.pay", "ttr_ms": 120_000}]}),
+        "GET /v1/queues": (200, {"queues": [{"queue": "default"}, {"queue": "shard-1"}]}),
+        "POST /v1/ids": (200, {"start": 7, "count": 1}),
+        "POST /v1/tasks": (200, {"ids": ["7"]}),
+    }
+    with serving(answers) as fake:
+        monkeypatch.setenv("ONCEKEEPER_CLUSTER", fake.url)
+        monkeypatch.setenv("ONCEKEEPER_TOKEN", "t")
+        yield fake
+
+
+def test_task_show_reads_like_a_page(node, capsys):
+    assert run(["task", "show", "7"]) == 0
+    assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
+        "It is retrying.",
+        "",
+        "handler      shop.pay",
+        "queue        money",
+        'arguments    {"order":4711}',
+        "submitted    2026-05-28 20:26:40 UTC by web.py",
+        "time to run  2m",
+        "",
+        "attempt  node  started                  waited   took  outcome  error",
+        "      1  n2    2026-05-28 20:26:40 UTC   12 ms  1.5 s  failed   OSError: no",
+        "",
+        "attempt 1:",
+        "    Traceback",
+        "    OSError: no",
+    ]
+
+
+def test_why_tells_the_protocol_only_if_it_is_asked_to(node, capsys):
+    run(["why", "7"])
+    run(["why", "7", "--verbose"])
+    assert capsys.readouterr().out == "It is retrying.\nIt is retrying.\n\nNode n2 claimed it.\n"
+
+
+@pytest.mark.parametrize(
+    ("answer", "code", "printed", "said"),
+    [
+        ({"state": "executed", "done": True, "result": [1]}, 0, "[1]\n", ""),
+        ({"state": "executed", "done": True, "known": False, "note": "lost"}, 0, "", "task 7: lost"),
+        (
+            {"state": "dead", "done": True, "error": "OSError"},
+            1,
+            "",
+            "error: task 7 is a dead letter: OSError",
+        ),
+        ({"state": "cancelled", "done": True}, 1, "", "error: task 7 is cancelled: oncekeeper why 7"),
+        ({"state": "suspect", "done": False}, 5, "", "error: task 7 is in doubt: oncekeeper why 7"),
+    ],
+)
+def test_submit_waits_for_the_result_and_its_exit_code_tells_the_end(
+    node, capsys, answer, code, printed, said
+):
+    answers = iter([(503, {"error": "no leader"}), (200, {"id": "7", "known": True} | answer)] * 2)
+    node.answers["GET /v1/tasks/7/result"] = lambda asked: next(answers)
+    node.answers["GET /v1/tasks/7"] = (200, TASK | {"state": "suspect", "held": True})
+    assert run(["submit", "shop.pay", "--wait"]) == code
+    out, error = capsys.readouterr()
+    assert (out, error.strip()) == (printed, f"submitted task 7\n{said}".strip())
+    assert run(["submit", "shop.pay", "--wait", "--json"]) == code
+    document = json.loads(capsys.readouterr().out)
+    assert (document["ids"], document["results"][0]["state"]) == (["7"], answer["state"])
+
+
+@pytest.mark.parametrize(
+    "answer", [(503, {"error": "no leader"}), (200, {"id": "7", "state": "waiting", "done": False})]
+)
+def test_a_wait_that_ends_early_never_says_that_nothing_was_stored(node, capsys, answer):
+    node.answers["GET /v1/tasks/7/result"] = answer
+    assert run(["submit", "shop.pay", "--wait", "--timeout", "0", "--json"]) == 5
+    assert json.loads(capsys.readouterr().out)["ids"] == ["7"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "code"), [("defualt", 1), ("defualt --new", 0), ("mail", 0), ("shard-2", 0)]
+)
+@pytest.mark.parametrize("verb", ["pause", "resume"])
+def test_a_mistyped_queue_is_refused_and_a_new_one_is_not(node, verb, typed, code):
+    node.answers[f"POST /v1/queues/{typed.split()[0]}/{verb}"] = (200, {})
+    assert run(["queue", verb, *typed.split()]) == code
+    assert sum(asked.method == "POST" for asked in node.asked) == 1 - code
+
+
+@pytest.mark.parametrize("word", ["in doubt", "in-doubt", "suspect"])
+def test_a_state_is_taken_and_shown_by_the_word_of_people(node, capsys, word):
+    assert run(["task", "list", "--state", word]) == 0
+    assert "state=suspect" in node.asked[0].path
+    assert "in doubt" in capsys.readouterr().out
+
+
+def test_help_lists_the_commands_in_groups(capsys):
+    run(["--help"])
+    titles = [line for line in capsys.readouterr().out.splitlines() if line.endswith(":")]
+    assert titles == [f"{title}:" for title in ("Options", *GROUPS, "Try and test")]
+
+
+@pytest.mark.parametrize(
+    ("line", "offered"), [("submit sh", "shop.pay"), ("queue pause d", "default"), ("why ", "7")]
+)
+def test_the_tab_key_offers_what_the_cluster_has(node, capsys, monkeypatch, line, offered):
+    monkeypatch.setenv("_ONCEKEEPER_COMPLETE", "complete_bash")
+    monkeypatch.setenv("COMP_WORDS", f"oncekeeper {line}")
+    monkeypatch.setenv("COMP_CWORD", str(line.count(" ") + 1))
+    with pytest.raises(SystemExit):
+        build()([], prog_name="oncekeeper")
+    assert capsys.readouterr().out.split() == [offered]
