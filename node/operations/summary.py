@@ -103,9 +103,7 @@ def _executed(facts: Facts) -> Iterator[str]:
     yield f": it ended{_ago(facts, done.ended_ms)} on node {done.node}{took}"
     if done.results and done.results[0] != b"null":
         yield f"It returned {cut_bytes(done.results[0], RESULT_BYTES_MAX)}"
-    elif done.error:
-        yield f"Note: {first_line(done.error)}."
-    yield _failure(facts)
+    yield f"Note: {first_line(done.error)}." if done.error else _failure(facts)
 
 
 def _running(facts: Facts) -> Iterator[str]:

@@ -138,7 +138,7 @@ def test_the_history_of_an_existing_cluster_is_copied_and_searched(
         rows = database.execute("shop", listing("operate/history.md", "Your own questions"))
         return sum(row[2] or 0 for row in rows), sum(row[3] or 0 for row in rows)
 
-    assert any("nodes run" in line for line in terminal.start(up).stdout or ())
+    assert any("; data in " in line for line in terminal.start(up).stdout or ())
     has_tables = "SELECT to_regclass('oncekeeper.attempts')"
     eventually("the tables are there", lambda: database.execute("shop", has_tables) != [(None,)])
     eventually("what the files had is copied", lambda: counted() == (10, 3))

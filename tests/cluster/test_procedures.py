@@ -159,7 +159,7 @@ def test_the_service_lets_a_long_task_finish_stays_down_and_makes_no_new_cluster
             shell(tmp_path, here(line))
     with subprocess.Popen(start, cwd=tmp_path, env=child_environment(), stderr=subprocess.PIPE) as service:
         try:
-            assert any(b"nodes run" in line for line in service.stderr or ())
+            assert any(b"; data in " in line for line in service.stderr or ())
             submit(tmp_path, 0, 35)  # longer than a supervisor waits for a node that shows no life
             eventually("the task runs", (tmp_path / "began-0").exists)
             assert oncekeeper(tmp_path, "cluster", "down")["killed"] == []

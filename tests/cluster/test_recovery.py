@@ -133,7 +133,7 @@ def all_ran_once(hosts: Hosts, number: int, returning: tuple[int, ...], more: li
     assert json.loads(hosts.run(number, "oncekeeper", "status", "--json"))["held"] == 1
     (task,) = re.findall(r"\bk[0-9a-f]{32}\b", hosts.run(number, "oncekeeper", "suspect", "list", "--json"))
     assert re.search(
-        r"was restored.*There\s+is\s+no\s+evidence", hosts.run(number, "oncekeeper", "why", task), re.S
+        r"was restored.*There\s+is\s+no\s+evidence", hosts.run(number, "oncekeeper", "why", "-v", task), re.S
     )
 
 
@@ -165,7 +165,10 @@ def test_after_two_of_three_hosts_are_lost_three_commands_suffice(hosts: Hosts) 
     assert datetime.fromisoformat(waits["due"]).timestamp() == pytest.approx(
         time.time() + waits["due_in_ms"] / 1000, abs=10
     )
-    assert "attempt 1" in (told := hosts.run(1, "oncekeeper", "why", retry)) or "One attempt before" in told
+    assert (
+        "attempt 1" in (told := hosts.run(1, "oncekeeper", "why", "-v", retry))
+        or "One attempt before" in told
+    )
     hosts.run(1, "oncekeeper", "task", "reschedule", retry, "--delay", "1s")
     all_ran_once(hosts, 5, returning=(2, 3), more=["flaky-retry", *names("flaky")])
 

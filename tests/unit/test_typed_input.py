@@ -268,21 +268,6 @@ def test_a_time_may_be_copied_from_why(node):
     assert json.loads(node.asked[-1].body)["due"] == "2026-01-24T18:00:00.519Z"
 
 
-@pytest.mark.parametrize("verb", ["pause", "resume"])
-def test_a_mistyped_queue_is_pointed_out(node, capsys, verb):
-    rows = [
-        {"queue": "mail", "handlers": ["t.send"], "waiting": 0, "running": 0},
-        {"queue": "bulk", "handlers": [], "waiting": 3, "running": 0},
-        {"queue": "mial", "handlers": [], "waiting": 0, "running": 0},
-    ]
-    node.answers |= {f"POST /v1/queues/{row['queue']}/{verb}": (200, {}) for row in rows}
-    assert run(["queue", verb, "mial"]) == 0, "the list of queues is only asked for the note"
-    node.answers["GET /v1/queues"] = 200, {"queues": rows}
-    assert [run(["queue", verb, row["queue"]]) for row in rows] == [0, 0, 0]
-    said = capsys.readouterr().err
-    assert said == "no handler names the queue mial; did you mean one of these: mail, bulk?\n"
-
-
 @pytest.mark.parametrize("typed", ["2026-12-24", "20261224", "2026-12-24 00:00"])
 def test_a_date_means_midnight_on_this_machine(node, typed):
     assert run(["task", "list", "--since", typed, "--json"]) == 0

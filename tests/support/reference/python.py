@@ -128,6 +128,7 @@ def _signature(name: str, node: Function, module: str) -> str:
     if len(text.splitlines()[-1]) > LINE_MAX:
         indent = "    " * begin.count("\n")
         text = "\n".join([begin, *(f"{indent}    {each}," for each in shown), indent + end])
+    text = re.sub(r"Literal\[.*?\]", lambda found: found[0].replace("'", '"'), text)  # as ruff formats it
     return f"```python\n{text}\n```"
 
 

@@ -132,3 +132,8 @@ def test_the_tab_key_offers_what_the_cluster_has(node, capsys, monkeypatch, line
     with pytest.raises(SystemExit):
         build()([], prog_name="oncekeeper")
     assert capsys.readouterr().out.split() == [offered]
+
+
+def test_a_pause_does_not_depend_on_the_list_of_queues(node):
+    node.answers |= {"GET /v1/queues": (503, {"error": "busy"}), "POST /v1/queues/default/pause": (200, {})}
+    assert run(["queue", "pause", "default"]) == 0
