@@ -326,6 +326,24 @@ def test_without_a_quorum_people_can_look_and_each_button_says_why_it_does_nothi
         expect(page.get_by_role("status")).to_contain_text("It is unknown whether this happened")
 
 
+@pytest.mark.nightly
+def test_a_nodes_error_an_estimate_and_a_rounded_age_are_shown_as_what_they_are(browser: Browse) -> None:
+    missing = {"unreachable": ["n2", "n3"], "faults": {"n2": "the history is damaged"}}
+    mail = {"queue": "mail", "paused": False, "handlers": ["shop.send"], "waiting": 70_000, "running": 0}
+    mail |= {"oldest_ms_ago": 599_600, "limits": {"weight": 1, "reserved": 0}}
+    answers = ANSWERS | APP_OF_SHOP
+    answers["GET /v1/status"] = 200, STATUS | {"tasks": {"waiting": 70_000}, "estimated": True}
+    answers["GET /v1/queues"] = 200, {"queues": [mail], "more": True}
+    answers["GET /v1/tasks"] = 200, {"tasks": [], "next": None, **missing}
+    with serving(answers) as node, console_of(node) as link, browser([]) as page:
+        page.goto(link)
+        expect(page.get_by_role("link", name="~70,000 waiting")).to_be_visible(timeout=PATIENCE_MS)
+        expect(page.get_by_text("70,000+ waiting, oldest 10 min")).to_be_visible()
+        page.evaluate(GO, "tasks")
+        said = "n2 failed: the history is damaged. n3 did not answer. Tasks may be missing."
+        expect(page.get_by_role("alert")).to_have_text(said, timeout=PATIENCE_MS)
+
+
 def test_below_the_path_of_a_proxy_the_page_finds_all_that_it_needs(browser: Browse) -> None:
     complaints: list[str] = []
     (port,) = free_ports(1)

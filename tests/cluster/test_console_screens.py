@@ -150,6 +150,24 @@ def test_the_overview_names_the_missing_key_and_a_node_its_host_and_version(page
     assert re.search(shown, visit(page, "nodes"), re.DOTALL)
 
 
+def test_counts_and_lists_tell_why_tasks_wait(shop: Shop, page: Page) -> None:
+    visit(page, "")
+    expect(page.locator(".numbers a").first).to_have_text(
+        re.compile(r"^33waitingincl. 30 paused, 1 blocked$")
+    )
+    visit(page, "queues")
+    page.get_by_role("row").filter(has_text="paused").get_by_role("link", name="30", exact=True).click()
+    expect(page.locator("tbody .state")).to_have_text(["paused"] * 30)
+    visit(page, "tasks?q=state%3Adelayed")
+    expect(page.locator(f"#row-{shop.tasks['retrying']}")).to_contain_text(re.compile("retrying.*refused by"))
+    visit(page, "schedules")
+    retrying = page.get_by_role("row").filter(has_text="retrying")
+    expect(retrying.get_by_role("button", name="Run now")).to_be_disabled()
+    visit(page, "suspects")
+    for handler, cause in ("shop.charge", "the bank did not answer"), ("shop.refund", "died of SIGKILL"):
+        expect(page.locator(".list header").filter(has_text=handler)).to_contain_text(cause)
+
+
 def test_addresses_of_earlier_releases_show_the_same_screens(page: Page) -> None:
     assert "shop.close_the_books" in visit(page, "later")
     expect(page.get_by_role("link", name="Schedules")).to_have_attribute("aria-current", "page")

@@ -18,7 +18,13 @@ interface Deed {
   job: number;
 }
 
-const ACTIONS: Record<string, string> = { rule: "decide", fire: "run now", limits: "edit limits" };
+const ACTIONS: Record<string, string> = {
+  rule: "decide",
+  fire: "run now",
+  limits: "edit limits",
+  "put aside": "snooze",
+  "take back": "unsnooze",
+};
 const action = (deed: Deed) => ACTIONS[deed.what] ?? deed.what;
 const target = (deed: Deed) => deed.target.replace(/^suspect(s?)( \S+)?$/, "task$1$2 in doubt");
 const JOB_STATES: Partial<Record<Job["state"], string>> = { looking: "searching", ready: "not confirmed" };

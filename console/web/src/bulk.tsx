@@ -182,7 +182,7 @@ function Refused({ job }: { job: Job }) {
 }
 
 function First({ job }: { job: Job }) {
-  const handlers = Object.entries(job.handlers).map(([name, count]) => `${name || "unknown"} ${number(count)}`);
+  const handlers = Object.entries(job.handlers).map(([name, count]) => `${number(count)} × ${name || "unknown handler"}`);
   return (
     <Card
       title={job.matches > job.first.length ? `The first ${job.first.length}` : "These tasks"}
