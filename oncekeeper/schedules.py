@@ -8,6 +8,10 @@ also when clocks change:
 - A job with a star for its minute or hour follows real time. It runs in both of the double hours, and has no runs
   in the skipped one.
 
+A line that begins with the word ``clock`` has other rules. It fires when a wall clock first shows a time that fits
+all five fields, so both day fields must fit, and nothing fires in the second of two double hours. The first
+time that falls into a skipped hour fires late by the length of the gap, and stands for all times until then.
+
 The library cronsim reads the line, and says which days fit it. The search is our own, day by day, because cronsim's
 search can loop for ever in zones whose clocks do not change at a full hour (Pacific/Chatham).
 
@@ -45,6 +49,7 @@ _MINUTE: Final = timedelta(minutes=1)
 _MS: Final = timedelta(milliseconds=1)
 _ZONE_CHARS_MAX: Final = 64
 _EVERY: Final = "every "
+_CLOCK: Final = "clock "
 _WHEN_CHARS_MAX: Final = 200
 _SHORTHANDS: Final = {
     "@hourly": "0 * * * *",
@@ -191,7 +196,8 @@ class _Fields(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def _fields(line: str) -> _Fields:
-    read = CronSim(line, _EPOCH)
+    read = CronSim(line.removeprefix(_CLOCK), _EPOCH)
+    read.day_and = read.day_and or line.startswith(_CLOCK)
     minutes = tuple(sorted(60 * hour + minute for hour in read.hours for minute in read.minutes))
     return _Fields(read, minutes, not any(field.startswith("*") for field in line.split()[:2]))
 
@@ -206,9 +212,14 @@ def _on_a_day_of_change(cron: Cron, day: date) -> tuple[int, ...]:
     """Returns the firings of a day on which the clocks change, in order."""
     fields, midnight = _fields(cron.line), datetime.combine(day, time.min, cron.zone)
     found: set[int] = set()
+    shown = midnight - _MINUTE  # what the clock showed at the last firing
     for minute in fields.minutes:
         clock = midnight + minute * _MINUTE
-        if fields.has_set_times:
+        if cron.line.startswith(_CLOCK):
+            if clock > shown:  # times of one zone are compared as the clock shows them
+                found.add(_ms(clock))
+                shown = cron._clock(_ms(clock))
+        elif fields.has_set_times:
             while _is_skipped(clock):
                 clock += _MINUTE
             found.add(_ms(clock))
@@ -252,7 +263,9 @@ def parse(when: str, zone: str = "") -> Timing:
         if zone:
             raise InvalidSchedule("tz", f"{when!r} goes by real time and knows no zone: leave tz out")
         return every(when.removeprefix(_EVERY))
-    line = _SHORTHANDS.get(when.strip().lower(), when)
+    rules = _CLOCK if when.startswith(_CLOCK) else ""
+    line = when.removeprefix(rules)
+    line = _SHORTHANDS.get(line.strip().lower(), line)
     if len(line.split()) in (6, 7):
         raise InvalidSchedule(
             "schedule",
@@ -265,7 +278,7 @@ def parse(when: str, zone: str = "") -> Timing:
             f"{quoted(when)} must be a cron line of five fields (minute, hour, day of month, month, day of week), "
             "or an interval such as every 10s",
         )
-    cron = Cron(_in_plain_form(*line.split()), _zone(zone))
+    cron = Cron(rules + _in_plain_form(*line.split()), _zone(zone))
     try:
         first = cron.after(0)
     except CronSimError as error:
@@ -291,7 +304,8 @@ def check(when: object, zone: object = "", catch_up: object = "latest") -> tuple
 
 def misleading_step(line: str) -> str:
     """Returns a warning if a cron line has a step that is longer than its field, as in ``*/90``; otherwise ""."""
-    for field, (unit, count, whole) in zip(line.split(), (("m", 60, "hour"), ("h", 24, "day")), strict=False):
+    fields = line.removeprefix(_CLOCK).split()
+    for field, (unit, count, whole) in zip(fields, (("m", 60, "hour"), ("h", 24, "day")), strict=False):
         step = field.removeprefix("*/")
         if step.isascii() and step.isdigit() and int(step) > count:
             return (
