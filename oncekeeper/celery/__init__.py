@@ -3,6 +3,7 @@
     in every program     channel.py stores each message as a task (message.py, bindings.py, names.py, clients.py),
                          and control.py answers remote control
     in a node's workers  application.py declares a handler for each Celery task; worker.py sends a worker's signals
+                         settings.py checks the settings, and beat.py and beat_rows.py send periodic tasks
     for each task        runner.py calls Celery's tracer; sends.py, chords.py, interrupter.py and doubt.py help it
     after a task         endings.py tells the result backend of ends that no worker has seen
 

@@ -8,7 +8,7 @@ from celery import Celery
 from celery.utils.time import rate
 
 from oncekeeper import App, ApplicationError
-from oncekeeper.celery import clients, endings
+from oncekeeper.celery import beat, clients, endings, settings
 from oncekeeper.celery.doubt import on_doubt_of
 from oncekeeper.celery.message import CeleryCall, ttr_of
 from oncekeeper.celery.names import APP, fit
@@ -27,13 +27,19 @@ def app_of(celery: Celery) -> App:
         raise ApplicationError(
             f"broker_url must begin with {clients.SCHEME}, or no task would reach the nodes"
         )
-    worker = CeleryWorker(celery)
+    worker = CeleryWorker(celery, settings.check(celery))
     app = (
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
     clients.served[url] = app
     runners = dict(_declare(app, worker, task) for task in celery.tasks.values())
     endings.declare(app, worker, runners)
+    if beat.has_rows(celery):
+        from oncekeeper.celery import beat_rows  # not at the top: it needs Django
+
+        beat_rows.declare(celery, app)
+    else:
+        beat.declare(celery, app)
 
     @app.worker_start
     def start() -> None:

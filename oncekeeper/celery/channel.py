@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from amqp.protocol import queue_declare_ok_t
+from celery import current_app
 from kombu import Message
 from kombu.transport import base
 from kombu.utils import json
@@ -56,9 +57,11 @@ class CeleryChannel(base.StdChannel):
             self._control(message)
             return
         if "task" not in message.headers:
+            if exchange == current_app.conf.event_exchange:
+                return  # nobody can listen to events, and the nodes warn of task_send_sent_event
             raise NotSupported(
                 f"this message to {exchange or routing_key!r}",
-                "it takes only tasks of task_protocol=2, and no events or other messages",
+                "it takes only tasks of task_protocol=2, and no other messages",
             )
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
         client, sends = client_of(self._url), sends_here()

@@ -25,12 +25,17 @@ from oncekeeper.celery.interrupter import Interrupter
 class CeleryWorker:
     """The sender of a worker's signals. It has the attributes that receivers commonly read."""
 
-    def __init__(self, app: Celery) -> None:
+    def __init__(self, app: Celery, warnings: list[str]) -> None:
         self.app = app
+        self._warnings = warnings
         pool = app.conf.worker_pool
         self.has_threads = "thread" in str(getattr(pool, "__module__", pool))
         self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
         self.concurrency: int | None = _number(app.conf.worker_concurrency)
+        if self.has_threads and self.concurrency is None:
+            self.concurrency = (
+                os.cpu_count()
+            )  # as in Celery; more threads could take all of a database's connections
         self.controller = self.consumer = self
         self.hostname = hostname_of("oncekeeper")
         self.accept: set[str] | None = prepare_accept_content(app.conf.accept_content)
@@ -52,6 +57,8 @@ class CeleryWorker:
         signals.worker_process_init.send(sender=self.hostname)
         self.interrupter.start()
         if self._is_first:
+            for warning in self._warnings:
+                logging.getLogger("oncekeeper.celery").warning("%s", warning)
             signals.worker_ready.send(sender=self)
 
     def stop(self) -> None:

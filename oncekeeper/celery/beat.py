@@ -1,0 +1,162 @@
+"""Does the work of ``celery beat``, without its process.
+
+Each entry of ``beat_schedule`` becomes a handler with a schedule, so the cluster's leader fires each of its times
+once. The handler calls ``apply_async`` as beat does. That call belongs to the handler's task, and is stored once
+with its end, so the handler may run again after a crash.
+
+With django-celery-beat the entries are rows of a database. See beat_rows.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import groupby
+from typing import Any, Final
+
+from celery import Celery
+from celery.backends.base import DisabledBackend
+from celery.beat import ScheduleEntry, Scheduler
+from celery.schedules import crontab, schedule
+from tzlocal import get_localzone_name
+
+from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, every
+from oncekeeper.celery.names import OWN_QUEUE, fit
+
+_log = logging.getLogger("oncekeeper.celery")
+
+OPTIONS: Final[Mapping[str, Any]] = {
+    "queue": OWN_QUEUE,
+    "on_doubt": "rerun",
+    "kind": "io",
+    "retries": 5,
+    "ttr": "5m",
+}
+"""Of the handlers that send periodic tasks. In the adapter's own queue they wait behind no backlog."""
+_IN_CODE: Final = {
+    "default",
+    *(f"celery.beat{dot}{name}" for dot in ":." for name in ("PersistentScheduler", "Scheduler")),
+}
+_IN_ROWS: Final = {"django", *(f"django_celery_beat.schedulers{dot}DatabaseScheduler" for dot in ":.")}
+
+
+def declare(celery: Celery, app: App) -> None:
+    """Adds the handlers that send Celery's periodic tasks to ``app``. Raises ApplicationError, which names each
+    entry that cannot be kept."""
+    entries = dict(celery.conf.beat_schedule)
+    if celery.conf.result_expires and _needs_cleanup(celery):
+        cleanup = {"task": "celery.backend_cleanup", "schedule": crontab("0", "4")}
+        entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expires": 12 * 3600}})
+    wrong = []
+    for name, fields in entries.items():
+        try:
+            _declare_entry(celery, app, ScheduleEntry(**{**fields, "name": name, "app": celery}))
+        except (TypeError, ValueError, AttributeError, InvalidHandler, InvalidSchedule) as error:
+            wrong.append(f"beat_schedule[{name!r}]: {error}")
+    if wrong:
+        raise ApplicationError("\n".join(wrong))
+
+
+def has_rows(celery: Celery) -> bool:
+    """Returns whether django-celery-beat has the schedule. Raises ApplicationError for an unknown scheduler."""
+    chosen = celery.conf.beat_scheduler
+    if isinstance(chosen, type):
+        chosen = f"{chosen.__module__}:{chosen.__qualname__}"
+    if chosen not in _IN_CODE | _IN_ROWS:
+        raise ApplicationError(
+            f"beat_scheduler={chosen!r} is not supported: remove it, and put its entries into beat_schedule or "
+            "into django-celery-beat"
+        )
+    if celery.conf.value_set_for("beat_scheduler"):
+        return chosen in _IN_ROWS
+    # Many projects name the scheduler only on beat's command line. Their rows must not stop firing.
+    registry = sys.modules.get("django.apps")
+    return bool(registry and registry.apps.ready and registry.apps.is_installed("django_celery_beat"))
+
+
+def _needs_cleanup(celery: Celery) -> bool:
+    """Beat also sends the task if there is no result backend, where it does nothing."""
+    return not isinstance(celery.backend, DisabledBackend) and not celery.backend.supports_autoexpire
+
+
+def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry) -> None:
+    if not isinstance(entry.task, str) or entry.schedule is None:
+        raise ValueError('needs "task", the name of a task, and "schedule"')
+    when, zone = timing(entry.schedule)
+
+    def send_entry() -> None:
+        if _is_past_deadline(celery, entry.schedule):
+            _log.warning("%s is not sent: it is later than beat_cron_starting_deadline allows", entry.name)
+        else:
+            send(celery, entry)
+
+    app.task(name=f"beat:{fit(str(entry.name))}", schedule=when, tz=zone, **OPTIONS)(send_entry)
+
+
+def send(celery: Celery, entry: ScheduleEntry) -> None:
+    """Sends the entry's task with beat's own code, which also evaluates lazy arguments and sets a header."""
+    Scheduler(celery, lazy=True).apply_async(entry, advance=False)
+
+
+def _is_past_deadline(celery: Celery, when: object) -> bool:
+    if celery.conf.beat_cron_starting_deadline is None or not isinstance(when, crontab):
+        return False
+    since = when.now().astimezone(UTC) - timedelta(seconds=max(1, celery.conf.beat_cron_starting_deadline))
+    return bool(when.remaining_estimate(since) > timedelta(0))
+
+
+def timing(when: Any) -> tuple[str, str]:
+    """Returns one of Celery's schedules as ``schedule`` and ``tz`` of a handler. Raises ValueError if it has rules
+    that they cannot express."""
+    if _behaves_as(when, crontab):
+        fields = (
+            _field(when.minute, range(60)),
+            _field(when.hour, range(24)),
+            _field(when.day_of_month, range(1, 32)),
+            _field(when.month_of_year, range(1, 13)),
+            _field(when.day_of_week, range(7)),
+        )
+        return f"clock {' '.join(fields)}", _zone_name(when.tz)
+    if _behaves_as(when, schedule):
+        if not when.relative or when.run_every < timedelta(days=1):
+            return str(every(when.run_every)), ""
+        if when.run_every == timedelta(days=1):
+            return "clock 0 0 * * *", _zone_name(when.tz)
+        raise ValueError("relative=True is not supported for more than a day: use a crontab")
+    remedy = "a row of django-celery-beat" if type(when).__name__ in ("solar", "clocked") else "a crontab"
+    raise ValueError(
+        f"a schedule of the class {type(when).__name__} is not supported here: use {remedy}, or an interval "
+        "whose task decides whether there is work"
+    )
+
+
+def _behaves_as(when: Any, known: type[Any]) -> bool:
+    if not isinstance(when, known):
+        return False
+    if abs(when.maybe_make_aware(when.now()) - datetime.now(UTC)) > timedelta(minutes=1):
+        raise ValueError("its nowfun does not return the present time: remove it, and set timezone")
+    if type(when).__module__ == "django_celery_beat.tzcrontab":  # adds only a time zone
+        return True
+    methods = ("is_due", "remaining_estimate", "remaining_delta")
+    return all(getattr(type(when), name, None) is getattr(known, name, None) for name in methods)
+
+
+def _field(numbers: set[int], possible: range) -> str:
+    """Returns a field of a cron line in a short form, because people read it in ``oncekeeper schedule list``."""
+    ordered = sorted(numbers)
+    if len(ordered) > 2 and ordered == list(possible[:: (step := ordered[1] - ordered[0])]):
+        return "*" if step == 1 else f"*/{step}"
+    runs = [[n for _, n in run] for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])]
+    return ",".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
+
+
+def _zone_name(zone: tzinfo) -> str:
+    if name := getattr(zone, "key", None) or getattr(zone, "zone", None):  # of zoneinfo, or of pytz
+        return str(name)
+    if zone == UTC:
+        return "UTC"
+    if type(zone).__name__ in ("LocalTimezone", "tzlocal"):  # with enable_utc=False, and no timezone
+        return str(get_localzone_name())
+    raise ValueError(f"the time zone {zone!r} has no name: set timezone to one such as 'Europe/Berlin'")

@@ -1,0 +1,172 @@
+"""A Django project with Celery, django-celery-results and django-celery-beat, on real nodes and PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.postgres import running_server
+from tests.support.real_cluster import RealCluster
+
+PROJECT = Path(__file__).parents[1] / "support/celery_site"
+
+
+class Site:
+    def __init__(self, folder: Path, port: int, nodes: int, env: dict[str, str]) -> None:
+        shutil.copytree(PROJECT, folder / "mysite")
+        self._port = port
+        self._env = {"SITE_PORT": str(port), "PYTHONPATH": str(folder), **env}
+        self.cluster = RealCluster(folder, nodes=nodes, app="mysite.celery:app", env=self._env)
+
+    def python(self, *words: str, **env: str) -> str:
+        env = {**os.environ, **self._env, "ONCEKEEPER_CLUSTER": str(self.cluster.cluster.dir), **env}
+        ran = subprocess.run([sys.executable, *words], env=env, capture_output=True, text=True, check=False)
+        assert ran.returncode == 0, ran.stderr
+        return ran.stdout or ran.stderr
+
+    def step(self, name: str) -> Any:
+        return json.loads(self.python("-m", "mysite.steps", name))
+
+    def query(self, sql: str) -> list[Any]:
+        with psycopg.connect(host="127.0.0.1", port=self._port, user="postgres") as connection:
+            return connection.execute(sql).fetchall()
+
+    def notes(self, beginning: str) -> Counter[str]:
+        return Counter(text for (text,) in self.query("SELECT text FROM notes") if text.startswith(beginning))
+
+    def kill_leaders(self, beginning: str, count: int, notes_between: int) -> None:
+        for _ in range(count):
+            wanted = self.notes(beginning).total() + notes_between
+            eventually("tasks run", lambda wanted=wanted: self.notes(beginning).total() >= wanted)
+            leader = self.cluster.leader()
+            self.cluster.kill(leader)
+            self.cluster.start(leader)
+            self.cluster.wait_up()
+
+
+@contextmanager
+def running(folder: Path, nodes: int, **env: str) -> Iterator[Site]:
+    with running_server() as server:
+        site = Site(folder, server.port, nodes, env)
+        try:
+            site.step("migrate")
+            site.cluster.start()
+            site.cluster.wait_up()
+            yield site
+        finally:
+            site.cluster.close()
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with running(tmp_path_factory.mktemp("site"), 1) as site:
+        yield site
+
+
+def test_shared_tasks_run_after_the_commit_and_their_results_are_rows(site: Site) -> None:
+    assert site.step("calls") == {"chord": 10, "row": ["mysite.tasks.total", "SUCCESS"], "notes": [1, 0]}
+    assert site.cluster.log_text("n1").count("worker_max_tasks_per_child has no effect") == 1
+
+
+def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site: Site) -> None:
+    assert site.step("rows") == {
+        "notes": {
+            "clocked": 1,
+            "disabled": 0,
+            "not yet": 0,
+            "expired": 0,
+            "Asia/Tokyo": 1,
+            "America/Lima": 0,
+        },
+        "request": ["acme", 3, "mail", True],
+        "kept": [1, True],
+        "expired is enabled": False,
+        "cleanup": True,
+    }
+
+
+@pytest.mark.nightly
+def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> None:
+    with running(tmp_path, 1) as site:
+        site.step("wrong_row")
+        eventually("the other row goes on", lambda: site.notes("right").total() >= 5)
+        (dead,) = site.cluster.client.tasks("dead")
+        assert "periodic task 'wrong'" in json.dumps(site.cluster.client.why(dead["id"]))
+
+
+@pytest.mark.nightly
+def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_path: Path) -> None:
+    words = ("-m", "django", "test", "mysite.tests", "--settings", "mysite.settings")
+    assert "Found 2 test(s)" in site.python(*words, ONCEKEEPER_CLUSTER=str(tmp_path / "none"))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) -> None:
+    with running(tmp_path, 3, SITE_POOL=pool) as site:
+        found = site.step("burst")
+        assert found["notes"] == 150
+        # Celery runs a task for each core. Each node also has looks at the periodic tasks.
+        assert found["connections"] <= 3 * (min(os.cpu_count() or 1, 8) + 4)
+
+
+@pytest.mark.nightly
+def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path) -> None:
+    with running(tmp_path, 3) as site:
+        site.step("many_rows")
+        site.kill_leaders("often", 4, 10)
+        site.step("end_rows")
+
+        def counts() -> tuple[Counter[str], Counter[str]]:
+            sql = "SELECT name, total_run_count FROM django_celery_beat_periodictask WHERE name LIKE 'often%'"
+            return site.notes("often") + without_effect(site, "often"), Counter(dict(site.query(sql)))
+
+        eventually("the rows have run as often as they say", lambda: (both := counts())[0] == both[1])
+        eventually("all one-off rows have run", lambda: len(site.notes("once")) == 60)
+        assert set(site.notes("once").values()) == {1}
+
+
+@pytest.mark.nightly
+def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(tmp_path: Path) -> None:
+    with running(tmp_path, 3, SITE_SCHEDULER="celery.beat:PersistentScheduler") as site:
+        site.kill_leaders("settings", 4, 2)
+        client = site.cluster.client
+        (row,) = (
+            each for each in client.request("GET", "/v1/schedules")["schedules"] if "settings" in each["name"]
+        )
+        site.cluster.cli("schedule", "pause", row["name"])
+
+        def agree() -> bool:
+            fired = client.request("GET", f"/v1/schedules/{row['name']}")["fired"]
+            return (site.notes("settings") + without_effect(site, "settings")).total() == fired
+
+        eventually("the task has run as often as the schedule has fired", agree)
+
+
+def without_effect(site: Site, beginning: str) -> Counter[str]:
+    """Counts the tasks that were killed before their effect, and wait for a person."""
+    client, ran = site.cluster.client, {task for (task,) in site.query("SELECT task FROM notes")}
+    held = [client.handle(row["id"]).info().arguments for row in client.tasks("suspect")]
+    texts = [each["args"][0] for each in held if each and "id" in each and each["id"] not in ran]
+    return Counter(text for text in texts if text.startswith(beginning))
+
+
+@pytest.mark.nightly
+def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(tmp_path: Path) -> None:
+    with running(tmp_path, 3) as site:
+        site.step("orders")
+        site.kill_leaders("order", 3, 5)
+        eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)
+        assert set(site.notes("order").values()) == {1}
