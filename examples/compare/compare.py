@@ -146,7 +146,8 @@ def live_round(options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str
 def other_round(options: argparse.Namespace) -> Iterator[tuple[str, str, dict[str, float]]]:
     for workload in (each for each in PEERS if each in options.only):
         what, measure = WORKLOADS[workload]
-        for setup in (Setup(OURS, server=NONE), *PEERS[workload]):
+        ours = () if workload == "canvas" else (Setup(OURS, server=NONE),)
+        for setup in (*ours, *PEERS[workload]):
             if not options.system or setup.system in options.system:
                 with (
                     tempfile.TemporaryDirectory(prefix="run-", dir=options.dir) as place,

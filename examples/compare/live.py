@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from running import OURS, Setup, prepared
+from running import CELERY_ON_OURS, OURS, Setup, prepared
 from servers import NONE, POSTGRES, REDIS, SYNCING_REDIS, running_server
 
 from oncekeeper.chaos.bench.live.cases import CASES, REST
@@ -38,6 +38,7 @@ SYSTEMS = {
     "dramatiq-sync": replace(DRAMATIQ, server=SYNCING_REDIS),
     "taskiq-sync": replace(TASKIQ, server=SYNCING_REDIS),
     "celery-sync": replace(CELERY, server=SYNCING_REDIS),
+    CELERY_ON_OURS: Setup(CELERY_ON_OURS, server=NONE),
     f"{OURS}-postgres": Setup(OURS, server=POSTGRES),
     "pgqueuer": Setup("pgqueuer", ("python with_pgqueuer.py",), server=POSTGRES),
     f"{OURS}-kafka": Setup(OURS, server=NONE),  # the bench starts the broker
@@ -141,7 +142,7 @@ def shown(value: float | None) -> str:
 
 
 def _systems(found: Medians) -> Iterator[list[str]]:
-    for name in sorted(SYSTEMS, key=lambda name: SYSTEMS[name].system != OURS):
+    for name in sorted(SYSTEMS, key=lambda name: not name.startswith(OURS)):
         cells = [shown(found.get(case, {}).get(name, {}).get(figure)) for case, figure, _ in FIGURES]
         if any(cells):
             yield [name, *cells]
@@ -157,7 +158,7 @@ def _other_cases(found: Medians) -> Iterator[list[str]]:
 def _ratios(found: Medians) -> Iterator[list[str]]:
     """A ratio is our figure divided by theirs. So more is better for a rate, and less for all other figures."""
     compared = [*FIGURES, *((case, "tasks_s", f"{CASES[case].what}, tasks/s") for case in LIKE_EIGHT)]
-    for name in (name for name, setup in SYSTEMS.items() if setup.system == OURS):
+    for name in (name for name in SYSTEMS if name.startswith(OURS)):
         for case, figure, title in compared:
             if name not in found.get(case, {}):
                 continue
@@ -172,7 +173,7 @@ def _best(ours: float, systems: Mapping[str, Figures], figure: str, is_durable: 
     values = {
         name: figures[figure]
         for name, figures in systems.items()
-        if SYSTEMS[name].system != OURS and (SYSTEMS[name].server != REDIS) == is_durable
+        if not name.startswith(OURS) and (SYSTEMS[name].server != REDIS) == is_durable
     }
     if not values:
         return "", ""

@@ -12,15 +12,19 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from servers import REDIS, Server, running_server
 from tasks import RECORD
 
 from oncekeeper.chaos.bench.live.traffic import LiveTraffic
+from oncekeeper.chaos.bench.processes import family
 
 HERE = Path(__file__).resolve().parent
 OURS = "oncekeeper"
+CELERY_ON_OURS = "oncekeeper-celery"
+"""Celery's tasks, unchanged, on Oncekeeper's nodes."""
 STALL_S = 20.0
 """How long the comparison waits for a task that does not start."""
 
@@ -39,16 +43,22 @@ class Setup:
     def name(self) -> str:
         return f"{self.system}, {self.note}" if self.note else self.system
 
+    @property
+    def module(self) -> str:
+        return "with_celery" if self.system == CELERY_ON_OURS else f"with_{self.system}"
+
 
 class Run:
     """One system that runs one workload."""
 
     def __init__(self, setup: Setup, home: Path, peers: Path, server: Server) -> None:
         self.setup = setup
-        self.is_ours = setup.system == OURS
+        self.is_ours = setup.system in (OURS, CELERY_ON_OURS)
         self._peers = peers
+        self._python = sys.executable if self.is_ours else peers / "bin" / "python"
         self._server = server
         self._home = Path(tempfile.mkdtemp(prefix=f"{setup.system}-", dir=home))
+        self.cluster = self._home / "cluster"
         self._effects = self._home / "effects"
         self._effects.touch()
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -57,14 +67,16 @@ class Run:
             **setup.variables,
             "COMPARE_DIR": str(self._home),
             "COMPARE_SERVER": server.url,
-            "ONCEKEEPER_CLUSTER": str(self._home / "cluster"),
+            "ONCEKEEPER_CLUSTER": str(self.cluster),
             "PYTHONPATH": str(HERE),
         }
+        if setup.system == CELERY_ON_OURS:
+            self._variables["CELERY_BROKER_URL"] = "oncekeeper://"
 
     def start(self) -> None:
         if self.is_ours:
-            up = ["cluster", "up", "--app", "with_oncekeeper:app", "--app-dir", str(HERE), "--detach"]
-            self.oncekeeper(*up, "--dir", str(self._home / "cluster"))
+            up = ["cluster", "up", "--app", f"{self.setup.module}:app", "--app-dir", str(HERE), "--detach"]
+            self.oncekeeper(*up, "--dir", str(self.cluster))
             return
         for command in self.setup.workers:
             program, *arguments = command.split()
@@ -83,18 +95,24 @@ class Run:
     def live_traffic(self) -> LiveTraffic:
         """Returns the driver of `oncekeeper bench`, set to submit to this system."""
         return LiveTraffic(
-            self._peers / "bin" / "python",
-            f"with_{self.setup.system}",
+            self._python,
+            self.setup.module,
             self._variables,
             self._effects,
             self._living_pids,
         )
 
     def _living_pids(self) -> list[int]:
+        if self.is_ours:
+            return self._node_pids
         if any(process.poll() is not None for process in self._processes):
             said = (self._home / "workers.log").read_text()[-2000:]
             raise SystemExit(f"a worker of {self.setup.name} has ended. It said:\n{said}")
         return [self._server.pid, *(process.pid for process in self._processes)]
+
+    @cached_property
+    def _node_pids(self) -> list[int]:
+        return [node.get("pid") for node in json.loads(self.oncekeeper("nodes", "--json"))["nodes"]]
 
     def oncekeeper(self, *arguments: str, check: bool = True) -> str:
         program = Path(sys.executable).with_name("oncekeeper")
@@ -112,10 +130,18 @@ class Run:
         """Kills the worker program with its processes, or one of our nodes, and starts it again."""
         if self.is_ours:
             nodes = json.loads(self.oncekeeper("nodes", "--json"))["nodes"]
-            os.kill(nodes[turn % len(nodes)]["pid"], signal.SIGKILL)  # the supervisor starts it again
+            pids = [node["pid"] for node in nodes if node.get("pid")]  # one may still be starting
+            os.kill(pids[turn % len(pids)], signal.SIGKILL)  # the supervisor starts it again
         else:
             self._kill_workers()
             self.start()
+
+    def kill_process(self, pid: int) -> None:
+        """Kills one process that runs tasks, if it is still one of this system's."""
+        vars(self).pop("_node_pids", None)
+        if pid in family([each for each in self._living_pids() if each]):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     def _kill_workers(self) -> None:
         for process in self._processes:
@@ -126,16 +152,13 @@ class Run:
 
     def close(self) -> None:
         if self.is_ours:
-            self.oncekeeper(
-                "cluster", "down", "--timeout", "1", "--dir", str(self._home / "cluster"), check=False
-            )
+            self.oncekeeper("cluster", "down", "--timeout", "1", "--dir", str(self.cluster), check=False)
         else:
             self._kill_workers()
 
     def submit(self, *words: object) -> float:
         """Submits tasks (tasks.py), and returns how many seconds that took."""
-        python = sys.executable if self.is_ours else self._peers / "bin" / "python"
-        command = [python, f"with_{self.setup.system}.py", *map(str, words)]
+        command = [self._python, f"{self.setup.module}.py", *map(str, words)]
         done = subprocess.run(command, cwd=HERE, env=self._variables, check=True, stdout=subprocess.PIPE)
         return float(done.stdout)
 

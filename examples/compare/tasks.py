@@ -14,7 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 RECORD = struct.Struct("<QQQ")
-"""The task's number, and when it was submitted and started, in ns of CLOCK_MONOTONIC."""
+"""The task's number, and when it was submitted and started, in ns of CLOCK_MONOTONIC. A step of an order has the
+id of its process in place of the first time."""
 EFFECTS = Path(os.environ.get("COMPARE_DIR", ".")) / "effects"
 READY = EFFECTS.with_name("ready")
 """A worker on PostgreSQL makes this file when it has made its tables."""
@@ -68,8 +69,12 @@ def charge(number: int, sent_ns: int) -> None:
 def step(number: int, place: int) -> None:
     """One of the STEPS of an order: the first one, two beside each other, and the last one."""
     time.sleep(0.01)
-    effect(number * STEPS + place, 0)
+    effect(number * STEPS + place, os.getpid())
     time.sleep(0.01)
+
+
+def was_step(number: int, place: int) -> bool:
+    return any(each == number * STEPS + place for each, _, _ in RECORD.iter_unpack(EFFECTS.read_bytes()))
 
 
 def wait_for_tables() -> None:

@@ -1,4 +1,7 @@
-"""The tasks in Celery. COMPARE_LATE=1: a task is acknowledged when it has ended, and not when it begins."""
+"""The tasks in Celery. COMPARE_LATE=1: a task is acknowledged when it has ended, and not when it begins.
+
+The same file runs on Oncekeeper's nodes, with CELERY_BROKER_URL=oncekeeper://. COMPARE_CHECK=1 gives steps a check.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,9 @@ app.conf.update(
     broker_transport_options=soon if tasks.DIES else {},
     task_routes={"slow": {"queue": "slow"}, "urgent": {"queue": "urgent"}},
 )
-for function in (tasks.noop, tasks.live, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge, tasks.step):
+for function in (tasks.noop, tasks.live, tasks.blocking, tasks.slow, tasks.urgent, tasks.charge):
     app.task(name=function.__name__)(function)
+app.task(name="step", on_doubt=tasks.was_step if os.environ.get("COMPARE_CHECK") else None)(tasks.step)
 
 
 def connect(way: str) -> Callable[..., object]:

@@ -27,7 +27,7 @@ def step(number: int, place: int) -> None:
 
 @step.check
 def was_step(number: int, place: int) -> bool:
-    return was_charged(number * tasks.STEPS + place, 0)
+    return tasks.was_step(number, place)
 
 
 def submit(name: str, rows: list[tuple[float, ...]]) -> None:

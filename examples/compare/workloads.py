@@ -6,10 +6,13 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
-from running import STALL_S, Run, Setup
+from running import CELERY_ON_OURS, STALL_S, Run, Setup
 from servers import POSTGRES
 from tasks import REDELIVER_S, STEPS
+
+from oncekeeper import Client
 
 URGENT, URGENT_PER_S = 100, 20
 
@@ -71,6 +74,14 @@ PEERS = {
         Setup("celery", (f"{CELERY} -P gevent -c 50",), LINKS),
         Setup("celery", (f"{CELERY} -P gevent -c 50",), {**LINKS, "COMPARE_LATE": "1"}, "acks_late"),
         Setup("dbos", ("python with_dbos.py worker",), server=POSTGRES),
+    ),
+    # The same Celery tasks everywhere, in processes, with results in Redis.
+    "canvas": (
+        Setup(CELERY_ON_OURS, variables=LINKS),
+        Setup(CELERY_ON_OURS, variables={**LINKS, "COMPARE_CHECK": "1"}, note="a check"),
+        Setup(CELERY_ON_OURS, variables={**LINKS, "COMPARE_LATE": "1"}, note="acks_late"),
+        Setup("celery", (f"{CELERY} -c 8",), LINKS),
+        Setup("celery", (f"{CELERY} -c 8",), {**LINKS, "COMPARE_LATE": "1"}, "acks_late"),
     ),
 }
 
@@ -137,6 +148,56 @@ def links(run: Run, count: int = 1_000) -> dict[str, float]:
     }
 
 
+def canvas(run: Run, count: int = 1_000, kills: int = 15) -> dict[str, float]:
+    """Orders that are a chain with a chord in it. Each fifth kill hits a node or the whole worker program, and the
+    others the process that has just had an effect. In the end a person rules on the tasks in doubt."""
+    run.start()
+    with ThreadPoolExecutor() as threads:
+        submitting = threads.submit(run.submit, "order", count, 0)
+        for turn in range(kills):
+            run.until(STEPS * count * (1 + turn) // (kills + 3))
+            if turn % 5 == 2:
+                run.kill(turn)
+            else:
+                run.kill_process(run.effects()[-1][1])
+        submitting.result()
+    doubts, open_tasks = _rule_until_idle(run) if run.is_ours else (0, 0)
+    if not run.is_ours:
+        run.submit("slow", 3 * REDELIVER_S, 1, 0)  # see ``killed``
+        run.until_each(STEPS * count)
+    found = Counter(number for number, _, _ in run.effects())
+    twice = [number for number, each in found.items() if each > 1]
+    return {
+        "orders unfinished": sum(any(not found[STEPS * n + at] for at in range(STEPS)) for n in range(count)),
+        "steps twice": len(twice),
+        "callbacks twice": sum(number % STEPS == STEPS - 1 for number in twice),
+        "asked a person": doubts,
+        "tasks stuck or dead": open_tasks,
+    }
+
+
+def _rule_until_idle(run: Run) -> tuple[int, int]:
+    """Looks up the effect of each task in doubt, and tells the cluster, until nothing moves any more. Returns the
+    number of rulings, and of the tasks that have not ended well."""
+    client = Client(run.cluster)
+    rulings, before, moved = 0, None, time.monotonic()
+    while True:
+        for row in client.request("GET", "/v1/suspects")["suspects"]:
+            if row["held"]:
+                number, place = client.handle(row["id"]).info().arguments["args"]
+                has_run = any(each == number * STEPS + place for each, _, _ in run.effects())
+                verdict = "--executed" if has_run else "--not-executed"
+                run.oncekeeper("suspect", "rule", row["id"], verdict, "--reason", "looked it up")
+                rulings += 1
+        counts = client.request("GET", "/v1/status")["tasks"]
+        left = sum(counts[state] for state in ("waiting", "delayed", "running", "suspect", "dead"))
+        if counts != before:
+            before, moved = counts, time.monotonic()
+        elif not left or time.monotonic() - moved > STALL_S:
+            return rulings, left
+        time.sleep(1)
+
+
 Measure = Callable[[Run], dict[str, float]]
 WORKLOADS: dict[str, tuple[str, Measure]] = {
     "noop": (
@@ -155,4 +216,5 @@ WORKLOADS: dict[str, tuple[str, Measure]] = {
     "hang": ("urgent tasks behind 2,000 tasks that hang", lambda run: waits(run, 2_000, 100, 5)),
     "killed": ("3,000 tasks, a worker is killed three times", killed),
     "links": ("1,000 orders of 4 tasks, a worker is killed three times", links),
+    "canvas": ("1,000 chains with a chord, 15 kills", canvas),
 }

@@ -178,7 +178,7 @@ def test_the_comparison_runs_live_traffic_on_every_system():
         options = ["--case", "eight", "--rounds", "1", "--seconds", "0.1", "--json", f"{folder}/found.json"]
         said = python("compare.py", *options, "--dir", folder, *peers)
         found = json.loads(Path(folder, "found.json").read_text())["live"]["eight"]
-    assert len(found) == 10
+    assert len(found) == 11
     for system, (figures,) in found.items():
         assert figures["tasks"] >= 8
         assert f"\n| {system} | " in said
