@@ -144,7 +144,7 @@ WARNED: Final = {
     "worker_max_tasks_per_child": _BY_MEMORY,
     "worker_pool": SettingRule(
         "tasks run in processes; for tasks that mostly wait, set worker_pool='threads'",
-        lambda value: _pool(value) in ("gevent", "eventlet", "solo"),
+        lambda value: _pool(value) in ("gevent", "eventlet"),
     ),
     "worker_send_task_events": _NO_EVENTS,
 }
@@ -194,6 +194,7 @@ OPTIONS_THAT_WORK: Final = """
 decorator or sender, and work too."""
 HARMLESS_OPTIONS: Final = "acks_on_failure reject_on_worker_lost send_events"
 WARNED_OPTIONS: Final = {"acks_on_failure_or_timeout": _NO_REQUEUE, "acks_on_timeout": _NO_REQUEUE}
+_ON_THREADS: Final = {"soft_time_limit": SettingRule("as in Celery, it needs worker_pool='prefork'")}
 REFUSED_OPTIONS: Final = {
     "Strategy": SettingRule(
         "nodes hand each message to its task at once; use Celery's own",
@@ -240,6 +241,7 @@ def check(celery: Celery) -> list[str]:
     return [
         *_settings(conf, WARNED, "has no effect"),
         *_options(celery, WARNED_OPTIONS, "has no effect"),
+        *(_options(celery, _ON_THREADS, "has no effect") if "thread" in _pool(conf.worker_pool) else ()),
         *_receivers(),
         *(f"{name} may have no effect: it is newer than this release of Oncekeeper" for name in unknown),
     ]

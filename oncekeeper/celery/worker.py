@@ -21,6 +21,8 @@ from oncekeeper import current_worker
 from oncekeeper.celery.control import hostname_of
 from oncekeeper.celery.interrupter import Interrupter
 
+_CONCURRENCY_MAX = 8
+
 
 class CeleryWorker:
     """The sender of a worker's signals. It has the attributes that receivers commonly read."""
@@ -32,10 +34,10 @@ class CeleryWorker:
         self.has_threads = "thread" in str(getattr(pool, "__module__", pool))
         self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
         self.concurrency: int | None = _number(app.conf.worker_concurrency)
-        if self.has_threads and self.concurrency is None:
-            self.concurrency = (
-                os.cpu_count()
-            )  # as in Celery; more threads could take all of a database's connections
+        if self.concurrency is None:
+            # One for each core, as in Celery. But nodes may share a machine, and each task takes a connection to
+            # the application's database.
+            self.concurrency = min(os.cpu_count() or 1, _CONCURRENCY_MAX)
         self.controller = self.consumer = self
         self.hostname = hostname_of("oncekeeper")
         self.accept: set[str] | None = prepare_accept_content(app.conf.accept_content)

@@ -19,8 +19,8 @@ from oncekeeper.celery import settings
 SENT_SIGNALS = """
     after_setup_logger after_setup_task_logger after_task_publish before_task_publish celeryd_after_setup
     celeryd_init import_modules setup_logging task_failure task_internal_error task_postrun task_prerun
-    task_received task_retry task_revoked task_sent task_success worker_init worker_process_init worker_process_shutdown
-    worker_ready worker_shutdown worker_shutting_down"""
+    task_received task_retry task_revoked task_sent task_success worker_init worker_process_init
+    worker_process_shutdown worker_ready worker_shutdown worker_shutting_down"""
 
 
 def celery_with(**conf: Any) -> Celery:
@@ -124,6 +124,12 @@ def test_one_error_names_all_refused_settings_and_shows_no_password() -> None:
 
 def test_each_setting_without_effect_is_warned_of() -> None:
     assert named(settings.check(celery_with(**WARNED))) == list(settings.WARNED)
+
+
+def test_a_soft_time_limit_is_warned_of_only_on_threads() -> None:
+    assert settings.check(celery_with(task_soft_time_limit=10)) == []
+    (warning,) = settings.check(celery_with(task_soft_time_limit=10, worker_pool="threads"))
+    assert warning.startswith("the option soft_time_limit of celery.")
 
 
 def test_a_setting_is_also_found_under_its_old_name() -> None:
