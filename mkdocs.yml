@@ -28,6 +28,7 @@ nav:
   - Start:
       - start/tutorial.md
       - start/fastapi.md
+      - start/flask.md
       - start/django.md
       - start/from-celery.md
       - start/systems.md
