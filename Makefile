@@ -167,6 +167,8 @@ $(STAMP): pyproject.toml requirements.lock
 lock: $(STAMP) ## brings requirements.lock in line with pyproject.toml; UPGRADE=1: with the newest versions
 	$(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --universal --generate-hashes --custom-compile-command "make lock" \
 	  --extra sql --extra test pyproject.toml --output-file requirements.lock
+	echo 'django>=6,<7' | $(BIN)/uv pip compile --quiet $(if $(UPGRADE),--upgrade) --no-deps --python-version 3.12 --generate-hashes \
+	  --custom-compile-command "make lock" - --output-file tools/django.lock
 
 NEWEST := build/newest
 test-newest: ## lint and unit tests with the newest versions that pyproject.toml allows

@@ -30,6 +30,7 @@ nav:
       - start/fastapi.md
       - start/flask.md
       - start/django.md
+      - start/django-tasks.md
       - start/from-celery.md
       - start/systems.md
   - Guides:

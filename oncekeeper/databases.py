@@ -10,7 +10,7 @@ from oncekeeper.message.formats import FORMATS_TABLE
 from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_format
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, cluster_of_marks
 from oncekeeper.sql.outbox import DatabaseOutbox
-from oncekeeper.sql.outbox_rows import arguments_text
+from oncekeeper.sql.outbox_rows import arguments_text, id_of_key
 from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
 from oncekeeper.sql.outbox_table import insert_rows
 
@@ -26,6 +26,7 @@ __all__ = [
     "arguments_text",
     "check_format",
     "cluster_of_marks",
+    "id_of_key",
     "insert_rows",
     "running_task",
 ]

@@ -38,8 +38,8 @@ class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What the cluster knows of one task. ``state``: as of ``Handle.status``. ``arguments``: by name, as plain JSON
-    values. ``priority``: None if the handler's counts. ``node``: where the task runs now. ``attempts``: oldest
-    first.
+    values. ``priority``: None if the handler's counts. ``node`` and ``started``: where and since when the task
+    runs now. ``attempts``: oldest first.
 
     A field is None if it is not known any more, or if the token may not read it (docs/operate/security.md).
     ``unreachable`` names the nodes that did not answer, and whose attempts may be missing.
@@ -55,6 +55,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     submitted: datetime | None = None
     due: datetime | None = None
     node: str | None = None
+    started: datetime | None = None
     attempts: tuple[AttemptInfo, ...] = ()
     unreachable: tuple[str, ...] = ()
 
@@ -67,7 +68,8 @@ def info_of(answer: Mapping[str, Any]) -> TaskInfo:
         for each in answer["attempts"]
     ]
     node = answer.get("node") if answer["state"] == "running" else None
-    return msgspec.convert({**answer, "attempts": attempts, "node": node}, TaskInfo)
+    started = (answer.get("running") or {}).get("claimed")
+    return msgspec.convert({**answer, "attempts": attempts, "node": node, "started": started}, TaskInfo)
 
 
 def error_class(error: str, trace: str) -> str | None:

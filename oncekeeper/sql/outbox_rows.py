@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import NO_IDS, Ids, parse_runs, run_texts
+from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id, parse_runs, run_texts
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.envelope import (
     THENS,
@@ -99,6 +99,11 @@ def arguments_text(app: str, body: str) -> bytes:
     """Returns the JSON text of a task's arguments, from the columns ``app`` and ``body`` of its row."""
     text = body.encode()
     return bytes(msgspec.json.decode(text, type=Dependent).body) if app.endswith(DEPENDENT) else text
+
+
+def id_of_key(queue: str, key: str) -> str:
+    """Returns the id of the task in a row with this queue and key, as ``Handle.id`` has it."""
+    return id_text(keyed_id(queue, key))
 
 
 def rows_of_group(app: str, cluster_id: str, batch: TaskBatch) -> Iterator[dict[str, Any]]:

@@ -1,0 +1,16 @@
+from pathlib import Path
+
+import django
+
+BASE_DIR = Path(__file__).parents[1]
+SECRET_KEY = "for tests"
+USE_TZ = True
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = ["oncekeeper.django", "orders", *["django_tasks"] * (django.VERSION < (6,))]
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": BASE_DIR / "db.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60},
+    }
+}

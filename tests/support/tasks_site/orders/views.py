@@ -1,0 +1,81 @@
+"""No module ``tasks`` imports this one."""
+
+import os
+import time
+from pathlib import Path
+
+from django.tasks import task
+
+from oncekeeper import checks
+from oncekeeper.django.backend import task_options
+
+from . import signals  # noqa: F401
+from .models import Order
+
+
+class OutOfStock(Exception):
+    pass
+
+
+@task
+def add(a, b=0, *more, **named):
+    return (a + b + sum(more), named)
+
+
+@task(queue_name="mail")
+async def add_later(a, b):
+    await Order.objects.acreate(item="async")
+    return (await add.aenqueue(a, b)).id
+
+
+@task
+def fail(item):
+    raise OutOfStock(item)
+
+
+@task(takes_context=True)
+@task_options(retries=1, retry_delay=0.01)
+def second_try(context, item):
+    if context.attempt == 1:
+        raise KeyError(item)
+    result = context.task_result
+    return [result.id, result.status, result.args, result.task.priority, result.task.queue_name]
+
+
+@task
+def wait_for(file):
+    while not Path(file).exists():
+        time.sleep(0.02)
+
+
+def _write_and_die(name):
+    with Path(name).open("a") as file:
+        file.write("effect\n")
+    os._exit(1)
+
+
+@task
+@task_options(isolate=True, check=lambda name: Path(name).exists())
+def die_checked(name):
+    _write_and_die(name)
+
+
+@task(takes_context=True)
+@task_options(isolate=True, on_doubt=checks.file("{name}"))
+def die_with_a_strategy(context, name):
+    _write_and_die(name)
+
+
+@task
+@task_options(isolate=True)
+def die(name):
+    _write_and_die(name)
+
+
+@task(backend="at once")
+def of_another_backend():
+    return "here"
+
+
+def plain():
+    pass
