@@ -115,6 +115,14 @@ def json_text(value: object) -> str:
     return digits.encode(value).decode()
 
 
+def silence_text(answer: dict[str, Any]) -> str:
+    """Says which nodes gave no good answer, and why; "" if all did."""
+    faults = answer.get("faults", {})  # nodes of earlier releases lack the field
+    silent = [name for name in answer["unreachable"] if name not in faults]
+    parts = [f"{', '.join(silent)} did not answer"] if silent else []
+    return "; ".join(parts + [one_line(f"{name} {why.removeprefix('it ')}") for name, why in faults.items()])
+
+
 def note(text: str) -> None:
     """Prints a text for people to standard error, so that it never mixes with the results."""
     print(printable(text), file=sys.stderr, flush=True)

@@ -36,10 +36,11 @@ def list_queues(cluster: ClusterOption = None, json: JsonOption = False) -> None
     for row in answer["queues"]:
         limits = [row["limits"][name] for name in LIMITS]
         paused_by = row["by"] if row["paused"] else ""
-        rows.append(
-            (row["queue"], row["waiting"], row["running"], *limits, paused_by, ", ".join(row["handlers"]))
-        )
-    print_table(("queue", "waiting#", "running#", *LIMITS, "paused by", "handlers"), rows)
+        counts = (row["waiting"], row.get("delayed"), row["running"])
+        rows.append((row["queue"], *counts, *limits, paused_by, ", ".join(row["handlers"])))
+    print_table(("queue", "waiting#", "delayed#", "running#", *LIMITS, "paused by", "handlers"), rows)
+    if answer.get("more"):
+        note("not all tasks were counted: at least this many wait")
 
 
 @queue_app.command("set")
@@ -147,7 +148,8 @@ def _switch(verb: str, name: str, is_new: bool, cluster: str | None, json: bool)
             () if is_new else (1, None)
         ):  # ask the other nodes only if this one does not know the name
             if name not in known:
-                known = [row["queue"] for row in api.get("/v1/queues", local=local)["queues"]]
+                rows = api.get("/v1/queues", local=local)["queues"]
+                known = [row["queue"] for row in rows if row.get("known", True) or row["paused"]]
     if known and name not in known:
         # "shard-2" is no typing error for "shard-1".
         others = [each for each in known if re.sub(r"\d", "", each) != re.sub(r"\d", "", name)]

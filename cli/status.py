@@ -25,6 +25,7 @@ from oncekeeper.cli.output import (
     one_line,
     print_json,
     print_table,
+    silence_text,
 )
 from oncekeeper.message.times import duration_text
 from oncekeeper.node.telemetry.stall import WAY_OUT, Stall, told
@@ -113,7 +114,7 @@ def errors(
     else:
         print(f"no task has failed in the last {counted(hours, 'hour')}")
     if answer["unreachable"]:
-        note(f"{', '.join(answer['unreachable'])} did not answer: failures there may be missing")
+        note(f"{silence_text(answer)}: failures there may be missing")
     if any(row["dead"] for row in answer["errors"]):
         note("retry the dead letters of a cause: oncekeeper task retry --cause CAUSE")
 
@@ -143,13 +144,18 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
     if answer["held"]:
         held = counted(answer["held"], "task in doubt waits", "tasks in doubt wait")
         yield f"{held} for a person: oncekeeper suspect list"
+    if answer.get("estimated"):
+        yield "the numbers of waiting and delayed tasks are estimates"
+    if answer.get("dependent"):
+        yield f"{counted(answer['dependent'], 'waiting task comes', 'waiting tasks come')} after other tasks"
     yield from _stuck(answer)
     for row in answer["nodes"]:
         if row.get("lacks"):
             unseen = ", so more tasks may wait than are counted here" if row["lacks"] == "log" else ""
             yield f"{row['node']} has no {row['lacks']}{unseen}: oncekeeper attention"
     if answer["paused_queues"]:
-        yield f"paused: {', '.join(answer['paused_queues'])}"
+        tasks = f" ({answer['paused']:,} of the waiting tasks)" if answer.get("paused") else ""
+        yield f"paused: {', '.join(answer['paused_queues'])}{tasks}"
     if answer["unserved_queues"]:
         names = ", ".join(answer["unserved_queues"])
         yield f"no live node serves {names}: such tasks wait until a node with these `queues` starts"
@@ -165,7 +171,7 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
         idle = ", ".join(row["node"] for row in nodes if not row["partitions"])
         yield f"no tasks for {idle}: there are fewer partitions than nodes"
     if away:
-        yield f"no answer from {', '.join(away)}"
+        yield silence_text(answer)
     if not answer["fresh"]:
         yield f"no quorum: no task starts, and the numbers are what one node knew last. {WAY_OUT}"
 

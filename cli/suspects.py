@@ -53,7 +53,8 @@ def list_suspects(
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     reason = row["reason"] or "no reason was given"
-    waits_for = f"a person: {reason}" if row["held"] else "evidence"
+    is_usual = reason.startswith("the handler asks for a person")
+    waits_for = "evidence" if not row["held"] else "a person" if is_usual else f"a person: {reason}"
     since = f"{span_text(row['since_ms_ago'])} ago"
     return (
         row["id"],

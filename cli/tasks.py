@@ -23,6 +23,7 @@ from oncekeeper.cli.output import (
     one_line,
     print_json,
     print_table,
+    silence_text,
     tell,
 )
 from oncekeeper.cli.submit import due_text, duration_ms
@@ -34,6 +35,7 @@ RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until the
 STOP_S = 10.0  # as in oncekeeper/connection/queries.py
 MANY = 1000  # the most tasks that a node accepts in one request
 MANY_S = 20.0
+SEARCH_S = 10.0
 
 task_app = Typer(no_args_is_help=True)
 
@@ -167,9 +169,7 @@ def _dead_of(api: Api, cause: str) -> list[str]:
     ids: dict[str, None] = {}
     for page in api.pages("/v1/tasks", state="dead", cause=cause, limit=MANY):
         if page["unreachable"]:
-            raise CliError(
-                f"{', '.join(page['unreachable'])} did not answer, and may know more of these tasks"
-            )
+            raise CliError(f"{silence_text(page)}, so some of these tasks may be missing; none was retried")
         ids |= dict.fromkeys(row["id"] for row in page["tasks"])
     return list(ids)
 
@@ -254,15 +254,33 @@ def list_tasks(
         is_time = "-" in due_before or "T" in due_before
         delay, at = (None, due_before) if is_time else (due_before, None)
         more["due_before"] = due_text(delay, at, "due-before")
-    answer = connect(cluster).get("/v1/tasks", state=wanted, queue=queue, limit=limit, after=after, **more)
+    answer = _found(connect(cluster), limit, after, state=wanted, queue=queue, **more)
     if json:
         print_json(answer)
         return
     print_tasks(answer["tasks"], *(("due",) if wanted == "delayed" else ()))
     if answer["unreachable"]:
-        note(f"{', '.join(answer['unreachable'])} did not answer: tasks may be missing")
+        note(f"{silence_text(answer)}: tasks may be missing")
     if answer.get("next"):
-        note(f"there are more: --after {answer['next']}")
+        note(f"there may be more: --after {answer['next']}")
+
+
+def _found(api: Api, limit: int, after: str | None, **query: object) -> dict[str, Any]:
+    """Returns one page of tasks. A node looks only at some tasks for each request, so a page with a filter may be
+    short although more tasks match. Then this asks again, for up to SEARCH_S."""
+    deadline = time.monotonic() + SEARCH_S
+    found: dict[str, Any] = api.get("/v1/tasks", limit=limit, after=after, **query)
+    while (
+        len(found["tasks"]) < limit and found.get("next") not in (None, after) and time.monotonic() < deadline
+    ):
+        after = found["next"]
+        page = api.get("/v1/tasks", limit=limit - len(found["tasks"]), after=after, **query)
+        found = page | {
+            "tasks": found["tasks"] + page["tasks"],
+            "unreachable": sorted({*found["unreachable"], *page["unreachable"]}),
+            "faults": found.get("faults", {}) | page.get("faults", {}),
+        }
+    return found
 
 
 def _past(name: str, text: str | None) -> str | None:

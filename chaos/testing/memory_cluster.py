@@ -313,7 +313,7 @@ class InMemoryCluster:
         return self._world.starts[id_of(task)]
 
     def why(self, task: Known) -> list[str]:
-        """Returns what happened to the task, in the same sentences as ``oncekeeper why``."""
+        """Returns what happened to the task, in the same sentences as ``oncekeeper why -v``."""
         return story(self.describe(task))
 
     def dead_letters(self) -> dict[str, str]:

@@ -15,7 +15,6 @@ from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.history.model import Cursor
 from oncekeeper.node.operations.attempts import attempts_of, last_failure
 from oncekeeper.node.operations.before import blocked_by, forgotten_letters
@@ -116,7 +115,6 @@ def _matching(
     blocked = blocked_by(node.ledger, batch, forgotten) if wanted.state in ("waiting", "blocked") else ""
     if wanted.state == "blocked" and not (blocked and wanted.fits_error(blocked)):
         return
-    is_dependent = bool(batch.after) and look_before(node.ledger, batch).awaited is not None
     stored_ms, end = due_ms_of(batch, row), 0
     for count, state in open_states(node.ledger, batch.ids, stored_ms > wall_ms()):
         end += count
@@ -128,7 +126,7 @@ def _matching(
                 continue
             task = TaskRow(id_text(task_id), state, batch.queue, batch.handler, due=when(due_ms))
             task.submitted, task.error = when(batch.submitted_ms), blocked or None
-            if state == "waiting" and is_dependent:
+            if state == "waiting" and blocked:
                 task.state_name = "blocked"
             elif state == "running":
                 standing = node.ledger.describe(task_id)

@@ -137,3 +137,22 @@ def test_the_tab_key_offers_what_the_cluster_has(node, capsys, monkeypatch, line
 def test_a_pause_does_not_depend_on_the_list_of_queues(node):
     node.answers |= {"GET /v1/queues": (503, {"error": "busy"}), "POST /v1/queues/default/pause": (200, {})}
     assert run(["queue", "pause", "default"]) == 0
+
+
+def test_a_list_goes_on_after_an_empty_page_and_tells_an_error_from_silence(node, capsys):
+    pages = iter(
+        [
+            {
+                "tasks": [],
+                "next": "a",
+                "unreachable": ["n2", "n3"],
+                "faults": {"n3": "it answered with an error: full"},
+            },
+            {"tasks": [{"id": "7", "state": "dead"}], "next": None, "unreachable": []},
+        ]
+    )
+    node.answers["GET /v1/tasks"] = lambda asked: (200, next(pages))
+    assert run(["task", "list", "--handler", "shop.pay"]) == 0
+    out, error = capsys.readouterr()
+    assert "7   dead letter" in out
+    assert error == "n2 did not answer; n3 answered with an error: full: tasks may be missing\n"
