@@ -39,7 +39,7 @@ test: $(STAMP) ## all that CI runs: the nine commands below
 
 OF_SIMULATION := tests/chaos/test_simulation.py
 .PHONY: real
-real: get-axe get-chromium get-kafka get-oldest-kafka get-postgres get-toxiproxy
+real: get-axe get-chromium get-kafka get-oldest-kafka get-postgres get-redis get-toxiproxy
 	$(BIN)/python -m pytest -q $(WAITING) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
 
 # They may wait for a processor for minutes, so they have no time limit.
@@ -63,7 +63,7 @@ property: ## tests on generated input
 contract: ## each adapter against its real counterpart
 cluster: ## real nodes, real kills
 contract: get-compose get-pgbouncer get-postgres get-promtool
-cluster: get-axe get-chromium get-postgres get-toxiproxy
+cluster: get-axe get-chromium get-postgres get-redis get-toxiproxy
 unit property contract cluster: $(STAMP)
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/$@
 
@@ -81,6 +81,10 @@ postgres-tests: $(STAMP) get-pgbouncer ## PostgreSQL 12 and 18, fetched once; th
 	  $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" $(ON_POSTGRES) $(ON_ITS_SERVER); \
 	done; \
 	ONCEKEEPER_TESTS_AS_GUEST=1 $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" $(ON_POSTGRES)
+
+.PHONY: celery-canvas
+celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of chains and chords, on its worker and on our nodes
+	$(BIN)/python -m tests.celery_canvas both
 
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/chaos
@@ -124,6 +128,7 @@ nightly: $(STAMP) get-kafka get-oldest-kafka get-postgres ## three hours: many s
 	ONCE_TEST_KAFKA=oldest $(BIN)/python -m pytest -q -m "" $(ON_OLDEST_KAFKA)
 	$(BIN)/python -m tests.applications --seed $$(date +%Y%m%d)00000 --minutes 60
 	$(MAKE) postgres-tests
+	$(MAKE) celery-canvas
 	$(MAKE) fuzz
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs

@@ -35,7 +35,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
-from oncekeeper.letters import ON_DEAD, ON_HELD, Letter
+from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.envelope import TaskBatch, check_key, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
@@ -569,12 +569,21 @@ class App:
         """Like ``on_dead``, for each task that may have run and waits for a person."""
         return self._told(function, ON_HELD)
 
+    def on_cancelled(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
+        """Like ``on_dead``, for each task that a person or a program has cancelled; not for tasks that expire.
+
+        The handler "on_cancelled" also gets a task if the cancel came too late. It then does not call ``function``.
+        """
+        return self._told(function, ON_CANCELLED)
+
     def _told(self, function: Callable[[Letter], Any], name: str) -> Callable[[Letter], Any]:
         def tell(letter: Letter) -> None:
-            function(letter)
+            if name != ON_CANCELLED or self.handle(letter.id).status() == "cancelled":
+                function(letter)
 
         async def tell_async(letter: Letter) -> None:
-            await function(letter)
+            if name != ON_CANCELLED or await self.handle(letter.id).status_async() == "cancelled":
+                await function(letter)
 
         self.task(name=name)(tell_async if is_async(function) else tell)
         return function

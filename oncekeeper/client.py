@@ -220,8 +220,16 @@ class Client(TaskQueries, OwnedWrites):
         Raises the same errors as ``Task.submit``.
         """
         chosen = checked(lambda: self, **options)
+        text = body if isinstance(body, bytes) else _encode(body)
+        if chosen.queue is not None and not (traceparent or tracestate):
+            check_options(handler, chosen.queue, chosen.ttr_ms, chosen.key)
+            check_bodies([text])
+            if (task := self._single(handler, chosen.queue, text, chosen, is_traced=False)) is not None:
+                return Handle(
+                    self, next(iter(task.ids)), was_new=Stored(task.ids, self._put((task,))).was_new
+                )
         keys = () if chosen.key is None else (chosen.key,)
-        stored = self._submit(handler, [body], keys, chosen, traceparent, tracestate)
+        stored = self._submit(handler, [text], keys, chosen, traceparent, tracestate)
         return Handle(self, next(iter(stored.ids)), was_new=stored.was_new)
 
     def submit_many(
@@ -279,10 +287,11 @@ class Client(TaskQueries, OwnedWrites):
                 raise SubmitFailed(f"the log cannot be read: {error}") from error
             if since is not None and self.wall_ms() - since.timestamp() * 1000 < _IN_LOG_MS:
                 return False
-            return (
-                "waiting"
-                not in self.request("POST", "/v1/tasks/states", json={"ids": [id_text(task_id)]})["states"]
-            )
+        if (
+            self._log is not None
+        ):  # the ledger alone answers, and calls every id that it does not know "waiting"
+            answer = self.request("POST", "/v1/tasks/states", json={"ids": [id_text(task_id)]})
+            return "waiting" not in answer["states"]
         try:
             self.task(task_id)
         except UnknownTask:
@@ -463,7 +472,9 @@ class Client(TaskQueries, OwnedWrites):
             raise InvalidTask("together", NOT_TOGETHER)
         return _known(self._committer.store(batches), batches)
 
-    def _single(self, handler: str, queue: str, body: bytes, options: Options) -> TaskBatch | None:
+    def _single(
+        self, handler: str, queue: str, body: bytes, options: Options, is_traced: bool = True
+    ) -> TaskBatch | None:
         """The fast path of ``Task.submit``: returns the task for ``_put``, or None if it must go through ``store``.
 
         ``Task`` has checked the body and the options. Most of a submit's time would go into doing that again, and
@@ -473,7 +484,7 @@ class Client(TaskQueries, OwnedWrites):
         is_replaced = getattr(self.store, "__func__", None) is not _STORE  # by a subclass or the test kit
         if not is_plain or is_replaced or len(body) > SMALL_BODY_BYTES:
             return None
-        traceparent, tracestate = trace_context()
+        traceparent, tracestate = trace_context() if is_traced else ("", "")
         if tracestate:
             check_tracestate(tracestate)
         key, now_ms = options.key, self.wall_ms()

@@ -1,4 +1,4 @@
-"""The ``Letter`` that tells an application about a dead letter, or about a suspect that waits for a person."""
+"""The ``Letter`` that tells an application about a dead letter, a cancelled task, or a task in doubt."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import msgspec
 
-ON_DEAD, ON_HELD = "on_dead", "on_held"
+ON_DEAD, ON_HELD, ON_CANCELLED = "on_dead", "on_held", "on_cancelled"
 """The names of the handlers that get the letters, in each application."""
 
 
 class Letter(msgspec.Struct, frozen=True):
-    """A task that became a dead letter, or that may have run and waits for a person.
+    """A task that became a dead letter, that was cancelled, or that may have run and waits for a person.
 
     ``arguments`` is empty if the letter would otherwise be larger than a task's body may be.
     """

@@ -111,7 +111,8 @@ class _Node:
 
 def cancel(world: MemoryWorld, task_id: TaskId) -> None:
     """Cancels a task as a node does. Raises Refused if the task has started or ended."""
-    _ask(cancel_and_retry.cancel(_Node(world), task_id, "human:test"))
+    _ask(cancel_and_retry.cancel(_Node(world), task_id, "human:test", handlers=world.infos))
+    world.tell_grown(set(range(world.log.partitions)))  # the log may have a task for on_cancelled now
 
 
 def retry(world: MemoryWorld, task_id: TaskId) -> None:

@@ -99,13 +99,7 @@ def notices(
 
     A notice that would have more than ``bytes_max`` comes without the task's arguments.
     """
-    app, _, name = piece.batch.handler.rpartition(".")
-    if name in (ON_DEAD, ON_HELD):  # a notice that fails must not cause the next one
-        return ()
-    told = ON_DEAD if kind == "dead" else ON_HELD
-    while app and f"{app}.{told}" not in handlers:  # names of applications and of tasks may contain dots
-        app = app.rpartition(".")[0]
-    info = handlers.get(f"{app}.{told}")
+    info = told_handler(piece.batch.handler, ON_DEAD if kind == "dead" else ON_HELD, handlers)
     if info is None:
         return ()
     ids = [id_text(task_id) for task_id in piece.ids]
@@ -113,15 +107,15 @@ def notices(
         f"oncekeeper/{kind}/{task}/{piece.partition}/{at}"
         for at, task in zip(piece.offsets, ids, strict=True)
     )
-    letters = (
-        {"id": task, "handler": piece.batch.handler, "arguments": msgspec.Raw(body), "reason": reason}
+    bodies = (
+        notice_body(task, piece.batch.handler, body, reason, bytes_max)
         for task, body in zip(ids, piece.bodies, strict=True)
     )
     batch = TaskBatch(
         queue=info.queue,
         handler=info.name,
         ids=Ids((), tuple(keyed_id(info.queue, key) for key in keys)),
-        bodies=tuple(_notice_body(letter, bytes_max) for letter in letters),
+        bodies=tuple(bodies),
         keys=keys,
         submitted_ms=wall_ms,
         submitted_by="the cluster",
@@ -129,7 +123,18 @@ def notices(
     return (batch,)
 
 
-def _notice_body(letter: Mapping[str, object], bytes_max: int) -> bytes:
+def told_handler(handler: str, told: str, handlers: Mapping[str, HandlerInfo]) -> HandlerInfo | None:
+    """Returns the handler with the name ``told`` in the application of ``handler``, if there is one."""
+    app, _, name = handler.rpartition(".")
+    if name in (ON_DEAD, ON_HELD, told):  # a notice that fails must not cause the next one
+        return None
+    while app and f"{app}.{told}" not in handlers:  # names of applications and of tasks may contain dots
+        app = app.rpartition(".")[0]
+    return handlers.get(f"{app}.{told}")
+
+
+def notice_body(task: str, handler: str, arguments: bytes, reason: str, bytes_max: int) -> bytes:
+    letter = {"id": task, "handler": handler, "arguments": msgspec.Raw(arguments), "reason": reason}
     body = msgspec.json.encode({"letter": letter})
     if len(body) > bytes_max:
         body = msgspec.json.encode({"letter": {**letter, "arguments": {}}})

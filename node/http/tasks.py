@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -341,7 +342,7 @@ async def post_cancel(node: NodeApi, id: TaskId, body: CancelBody) -> ActAnswer:
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
         return ActAnswer(id_text(id), "cancelled" if state == "cancelled" else "stopped", state)
-    await cancel_and_retry.cancel(node, id, body.name())
+    await cancel_and_retry.cancel(node, id, body.name(), handlers=node.handlers)
     return ActAnswer(id_text(id), "cancelled", "cancelled")
 
 
@@ -373,7 +374,7 @@ async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that had started or ended. Asking again is safe.
     """
-    return await _do_many(node, body, cancel_and_retry.cancel_all)
+    return await _do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers))
 
 
 async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:

@@ -42,11 +42,13 @@ from oncekeeper.node.api import (
     Unavailable,
     fresh,
 )
+from oncekeeper.node.operations.cancel_notices import are_wanted, store_notices
 from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
+from oncekeeper.worker.messages import HandlerInfo
 
 PROPOSE_MS = 5000
 AT_ONCE = 50  # tasks to look up in the log at a time
@@ -55,6 +57,7 @@ STOP_MS = 3000  # how long to wait for the end of a task that is stopped
 Refusals = dict[TaskId, ApiError]
 """The tasks that a request did not change, and why."""
 
+_ENDED = ("executed", "dead", "cancelled")
 _TOO_LATE = {
     "running": "it is running, or about to; to stop it, cancel with `running` (--running)",
     "suspect": "it is in doubt, and may have run: decide that with `oncekeeper suspect rule`",
@@ -124,13 +127,22 @@ async def _piecewise(
 
 
 async def cancel(
-    node: LedgerAndLog, task_id: TaskId, by: str, timeout_ms: int = PROPOSE_MS, *, running: bool = False
+    node: LedgerAndLog,
+    task_id: TaskId,
+    by: str,
+    timeout_ms: int = PROPOSE_MS,
+    *,
+    running: bool = False,
+    handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> None:
     """Makes sure that a task never starts. Raises ApiError 409 if it has started or ended, 404 if it is unknown.
 
     ``running``: if it has started, it will not run again, but ApiError 409 is raised all the same.
+    ``handlers``: those of the application, which may want to be told.
     """
-    for error in (await cancel_all(node, [task_id], by, timeout_ms, running=running)).values():
+    for error in (
+        await cancel_all(node, [task_id], by, timeout_ms, running=running, handlers=handlers)
+    ).values():
         raise error
 
 
@@ -141,9 +153,18 @@ async def cancel_all(
     timeout_ms: int = PROPOSE_MS,
     *,
     running: bool = False,
+    handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> Refusals:
     """Does what ``cancel`` does for all tasks, with one command."""
     ids = ids_of(task_ids)
+    if handlers and are_wanted(handlers):
+        unended = [each for each in task_ids if state_of(node.ledger, each) not in _ENDED]
+        try:
+            await _piecewise(node, unended, functools.partial(store_notices, handlers, by, wall_ms()))
+        except (Unsent, UnknownAppend, LogUnusable) as error:
+            raise ApiError(
+                503, f"nothing was cancelled, because on_cancelled cannot be told: {error}"
+            ) from error
     answer = await propose_one(node, Cancel(ids, by, running), "the cancellation", timeout_ms)
     outcomes = dict(outcomes_of(ids, answer))
     refused = {
@@ -198,7 +219,7 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     """
     await await_version(node, STOPPED_SINCE, "running=true", "running")
     try:
-        await cancel(node, task_id, by, running=True)
+        await cancel(node, task_id, by, running=True, handlers=node.handlers)
     except ApiError as error:
         if error.details.get("state") != "running":
             raise

@@ -271,7 +271,7 @@ class WorkerPools:
     def _lane(self, work: Work, info: HandlerInfo) -> WaitingWork:
         if work.mode is Mode.VALIDATE:
             return self._lanes["validate"]
-        if work.runs_apart and not (work.mode is Mode.RUN and info.memory_bytes):
+        if work.runs_apart and not (work.mode is Mode.RUN and (info.memory_bytes or info.kind == ISOLATED)):
             return self._lanes[APART]
         if work.computes:
             if self._has_computing():

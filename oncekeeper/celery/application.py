@@ -15,6 +15,9 @@ from oncekeeper.celery.names import APP, fit
 from oncekeeper.celery.runner import TaskRunner
 from oncekeeper.celery.worker import CeleryWorker
 
+_CRASHES_MAX = 3
+"""How often a task that may run again is tried again after it has crashed its process."""
+
 
 def app_of(celery: Celery) -> App:
     """Imports the tasks as Celery's worker does, and declares a handler for each. Raises ApplicationError."""
@@ -64,7 +67,9 @@ def _declare(app: App, worker: CeleryWorker, task: Any) -> tuple[str, TaskRunner
         kind="io" if worker.has_threads else None,
         isolate=not worker.has_threads,
         ttr=ttr_of(task.time_limit) or "none",
-        retries=0,
+        retries=_CRASHES_MAX,
+        retry_delay=0.1,
+        give_up_on=BaseException,  # only Celery retries after an error
         on_doubt=on_doubt_of(runner),
         rate=None if conf.worker_disable_rate_limits else _rate_of(task.rate_limit),
     )(handler)

@@ -20,7 +20,7 @@ from oncekeeper.celery import control
 from oncekeeper.celery.bindings import Bindings
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.message import JSON, submit_of
+from oncekeeper.celery.message import JSON, ready
 from oncekeeper.celery.sends import sends_here
 
 _CONTROL = ".pidbox"  # the end of the names of remote control's exchanges and queues
@@ -35,11 +35,7 @@ class CeleryChannel(base.StdChannel):
         self._url = transport.client.hostname
         self._bindings = Bindings()
         self._asker = ""
-        # Redis's options for priorities tell that the application counts as Redis does.
-        options = transport.client.transport_options
-        self._is_lowest_first = (
-            "priority_steps" in options or options.get("queue_order_strategy") == "priority"
-        )
+        self._options = transport.client.transport_options
 
     def prepare_message(
         self, body: Any, priority: int | None, content_type: str, encoding: str, headers: Any, properties: Any
@@ -66,12 +62,12 @@ class CeleryChannel(base.StdChannel):
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
         client, sends = client_of(self._url), sends_here()
         for queue in self._bindings.queues_of(exchange, routing_key):
-            submit = submit_of(message, queue, sends and sends.since, self._is_lowest_first)
+            task = ready(message, queue, self._options, sends.since if sends else None)
             with suppress(KeyConflict):  # an earlier try of this publish has stored it
                 if sends is None:
-                    submit.to(client)
+                    task.to(client)
                 else:
-                    sends.add(client, submit)
+                    sends.add(client, task)
 
     def _control(self, message: Message) -> None:
         message.accept = {message.content_type}  # this process has made the message

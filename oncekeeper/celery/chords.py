@@ -47,8 +47,7 @@ def guard(backend: Any) -> None:
         if (sends := sends_here()) is None or not request.group:
             count(request, *args, **kwargs)
             return
-        with sends.of_chord(request.group):
-            join(backend, request, sends, lambda: count(request, *args, **kwargs))
+        join(backend, request, sends, lambda: count(request, *args, **kwargs))
 
     backend.on_chord_part_return = on_chord_part_return
 
@@ -57,31 +56,37 @@ def _join_by_claim(backend: Any, request: Any, sends: Sends, count: Callable[[],
     claim = backend.get_key_for_group(request.group, ".c")
     while sends.is_repeated and backend.client.get(claim) not in (None, b"done", "done"):
         time.sleep(_LOOK_S)
-    count()
+    with sends.of_chord(request.group):
+        count()
 
 
 def _join_by_row(backend: Any, request: Any, sends: Sends, count: Callable[[], None]) -> None:
     row = _rows(request.group).first()
-    if row is not None and _unlock_if_ready(backend, request, sends, row.group_result(app=backend.app)):
+    if row is not None and _are_ready(members := row.group_result(app=backend.app)):
+        _unlock(backend, request, sends, members, f"{request.group}/{row.pk}")
         _rows(request.group).delete()
 
 
 def _join_by_saved_group(backend: Any, request: Any, sends: Sends, count: Callable[[], None]) -> None:
     members = GroupResult.restore(request.group, backend=backend)
-    if members is not None and _unlock_if_ready(backend, request, sends, members):
+    if members is not None and _are_ready(members):
+        _unlock(backend, request, sends, members, request.group)
         members.delete(backend)
 
 
-def _unlock_if_ready(backend: Any, request: Any, sends: Sends, members: GroupResult) -> bool:
-    # From the end, because the last members are mostly the last to end.
-    if not all(each.ready() for each in reversed(members.results)):
-        return False
+def _are_ready(members: GroupResult) -> bool:
+    return all(
+        each.ready() for each in reversed(members.results)
+    )  # the last members are mostly the last to end
+
+
+def _unlock(backend: Any, request: Any, sends: Sends, members: GroupResult, name: str) -> None:
     was_repeated, sends.is_repeated = sends.is_repeated, True  # members that end together all get here
     try:
-        backend.fallback_chord_unlock(members, backend.app.signature(request.chord), countdown=None)
+        with sends.of_chord(name):
+            backend.fallback_chord_unlock(members, backend.app.signature(request.chord), countdown=None)
     finally:
         sends.is_repeated = was_repeated
-    return True
 
 
 def _unless_row_exists(apply_chord: Callable[..., None]) -> Callable[..., None]:

@@ -2,18 +2,42 @@
 
 from __future__ import annotations
 
+import logging
 import re
+import time
+from collections.abc import Callable
+from typing import TypeVar
 from urllib.parse import unquote
 
-from oncekeeper import App, Client
+from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
+
+T = TypeVar("T")
 
 SCHEME = "oncekeeper://"
+UNREACHED = (ClusterUnreachable, SubmitFailed, UnknownSubmit)
+_AGAIN_S = 0.5
+_EXTEND_S = 60
 
+_log = logging.getLogger("oncekeeper.celery")
 served: dict[str, App] = {}
 """In a worker: the application that it runs, by its broker URL. Its tasks always send to the worker's own cluster,
 because only there can what they send be stored together with their end."""
 _clients: dict[str, Client] = {}
 _ADDRESSES = re.compile(r"[^/,]+:[0-9]+(,[^/,]+:[0-9]+)*/?")
+
+
+def persistently(act: Callable[[], T]) -> T:
+    """In a handler: calls ``act`` until the cluster can be reached. To give up would lose a part of a canvas."""
+    is_told = False
+    while True:
+        try:
+            return act()
+        except UNREACHED as error:
+            if not is_told:
+                _log.warning("it waits until the cluster can be reached: %s", error)
+            is_told = True
+        current_task().extend(_EXTEND_S)
+        time.sleep(_AGAIN_S)
 
 
 def cluster_of(url: str) -> str | None:

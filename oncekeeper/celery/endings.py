@@ -10,14 +10,16 @@ a task is revoked                    REVOKED at once, also if it is due much lat
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Any
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache
 
 import msgspec
 from celery import states
 from celery.exceptions import NotRegistered, WorkerLostError
 
-from oncekeeper import App, Letter, Retry, current_task
+from oncekeeper import App, ClusterUnreachable, Letter, Retry, Task, current_task
 from oncekeeper.celery import revokes
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
@@ -25,47 +27,59 @@ from oncekeeper.celery.runner import TaskRunner, mark_failed, sending
 from oncekeeper.celery.worker import CeleryWorker
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
-_GIVEN_UP = re.compile(
-    r"^(?P<unknown>handler=\S+ is not registered)|^attempt \d+: its worker or node was lost"
+_RAISED = re.compile(
+    r"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp)\w+(: |$)|.*the error was lost with the node$"
 )
-"""The reasons of dead letters that no handler has raised."""
+"""Matches the reasons of dead letters that the task has raised. All others are the cluster's own."""
 
 
 def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -> None:
     """``runners``: by the names of their handlers."""
-    own: Any = {"queue": OWN_QUEUE, "on_doubt": "rerun", "retries": 20, "ttr": "10m", "kind": "io"}
+
+    def own(name: str) -> Callable[[Callable[..., None]], Task[..., None]]:
+        declare = app.task(name=name, queue=OWN_QUEUE, on_doubt="rerun", retries=20, ttr="10m", kind="io")
+        return lambda function: declare(_closing_databases()(function))
 
     def arguments_of(letter: Letter) -> CeleryCall:
         return msgspec.convert(letter.arguments or app.handle(letter.id).info().arguments, CeleryCall)
 
-    @app.task(name=revokes.HANDLER, **own)
-    def revoke(id: str, kind: str) -> None:
-        backend = worker.app.backend
-        if worker.has_results and kind == revokes.REVOKE and backend.get_state(id) in _NOT_STARTED:
-            backend.mark_as_revoked(id, "revoked")
+    @lru_cache(maxsize=4096)
+    def celery_id_of(task_id: str) -> object:
+        return (app.handle(task_id).info().arguments or {}).get("id")
 
-    @app.task(name="on_held", **own)
+    @own(revokes.HANDLER)
+    def revoke(id: str, kind: str) -> None:
+        if kind != revokes.REVOKE or not worker.has_results:
+            return
+        running = (row["id"] for row in app.client.tasks("running") if row["queue"] != OWN_QUEUE)
+        with suppress(ClusterUnreachable):  # a node is down, so nothing runs there
+            if id in map(celery_id_of, running):
+                return  # its own worker records how it ends
+        if worker.app.backend.get_state(id) in _NOT_STARTED:
+            worker.app.backend.mark_as_revoked(id, "revoked")
+
+    @own("on_held")
     def on_held(letter: Letter) -> None:
         if letter.handler in runners:
             after_doubt.options(after=app.handle(letter.id), if_fails="run").submit(letter)
 
-    @app.task(name=f"{OWN}after_doubt", **own)
+    @own(f"{OWN}after_doubt")
     def after_doubt(letter: Letter) -> None:
         if _was_ruled_executed(app, letter.id) and not app.client.has_returned(letter.id):
             runners[letter.handler].finish(arguments_of(letter), letter.id)
 
-    @app.task(name="on_cancelled", **own)
+    @own("on_cancelled")
     def on_cancelled(letter: Letter) -> None:
         if letter.handler in runners and app.handle(letter.id).status() == "cancelled":
             runners[letter.handler].cancel(arguments_of(letter), letter.id)
 
-    @app.task(name="on_dead", **own)
+    @own("on_dead")
     def on_dead(letter: Letter) -> None:
-        if not letter.handler.startswith(f"{APP}.") or not (found := _GIVEN_UP.search(letter.reason)):
+        if not letter.handler.startswith(f"{APP}.") or _RAISED.match(letter.reason):
             return  # the worker that saw the failure has told Celery
         arguments = arguments_of(letter)
         name = arguments.celery.get("headers", {}).get("task") or letter.handler.removeprefix(f"{APP}.")
-        error = NotRegistered(name) if found["unknown"] else WorkerLostError(letter.reason)
+        error = WorkerLostError(letter.reason) if letter.handler in runners else NotRegistered(name)
         with (
             sending(app, worker.app.backend, arguments, current_task().id_text, True) as sends,
             sends.holding(),
@@ -80,3 +94,15 @@ def _was_ruled_executed(app: App, task_id: str) -> bool:
     if not any(each["kind"] == "resolved" and each["what"] == "executed" for each in task["events"]):
         raise Retry("no node has recorded yet how the task ended")
     return True
+
+
+@contextmanager
+def _closing_databases() -> Iterator[None]:
+    """The result backend may use Django's connections. Celery closes these only around its own tasks."""
+    try:
+        yield
+    finally:
+        if (databases := sys.modules.get("django.db")) is not None and sys.modules[
+            "django.conf"
+        ].settings.configured:
+            databases.connections.close_all()

@@ -36,6 +36,7 @@ STEP = timedelta(days=30)
 _EMPTY_HEADERS = dict.fromkeys(
     ("shadow", "eta", "expires", "group", "group_index", "parent_id", "ignore_result", "stamped_headers")
 )
+_TEXTS = ("argsrepr", "kwargsrepr")
 _EMPTY_CANVAS = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
 _encode = msgspec.json.Encoder().encode
 _decode_parts = msgspec.json.Decoder(tuple[list[Any], dict[str, Any], dict[str, Any]]).decode
@@ -83,13 +84,13 @@ class ReadyMessage(msgspec.Struct, frozen=True):
         )
 
 
-def submit_of(
-    message: Message, queue: str, since: datetime | None = None, is_lowest_first: bool = False
+def ready(
+    message: Message, queue: str, options: Mapping[str, Any], since: datetime | None = None
 ) -> ReadyMessage:
-    """Raises EncodeError if the message is too large. ``is_lowest_first``: 0 is the highest priority."""
+    """Raises EncodeError if the message is too large. ``options``: Celery's ``broker_transport_options``."""
     headers, properties = dict(message.headers), dict(message.properties)
     name, task_id, tag = headers["task"], str(headers.pop("id")), properties.pop("delivery_tag")
-    rest = {
+    rest: dict[str, Any] = {
         "headers": {
             key: each for key, each in headers.items() if each is not None or key not in _EMPTY_HEADERS
         },
@@ -97,11 +98,14 @@ def submit_of(
         "delivery": message.delivery_info,
         "since": int(time.time() if since is None else since.timestamp()),
     }
+    args: object
+    kwargs: object
     if (parts := _plain_parts(message)) is not None:
         args, kwargs, canvas = parts
         rest["canvas"] = {key: each for key, each in canvas.items() if each is not None}
     else:
-        args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
+        args, kwargs = (_encodable(headers.get(each)) for each in _TEXTS)
+        rest["headers"] |= {"argsrepr": args, "kwargsrepr": kwargs}
         raw = message.body.encode(message.content_encoding) if isinstance(message.body, str) else message.body
         rest["body"] = [message.content_type, message.content_encoding, base64.b64encode(raw).decode()]
     body = _encode({"args": args, "kwargs": kwargs, "id": task_id, "celery": msgspec.Raw(json.dumps(rest))})
@@ -118,7 +122,7 @@ def submit_of(
         f"{task_id[:100]}/{tag}",
         _time_of(headers.get("eta")),
         ttr_of((headers.get("timelimit") or [None])[0]),
-        _priority_of(properties.get("priority"), is_lowest_first),
+        _priority_of(properties.get("priority"), options),
     )
 
 
@@ -157,6 +161,10 @@ def _plain_parts(message: Message) -> tuple[list[Any], dict[str, Any], Mapping[s
         return None
 
 
+def _encodable(text: str | None) -> str:
+    return (text or "").encode("utf-8", "backslashreplace").decode()
+
+
 def _time_of(eta: str | None) -> datetime | None:
     if not eta:
         return None
@@ -168,6 +176,10 @@ def _time_of(eta: str | None) -> datetime | None:
     return at
 
 
-def _priority_of(priority: int | None, is_lowest_first: bool) -> int | None:
-    """Each of Celery's steps counts as ten of ours, which is 100 seconds of waiting."""
-    return max(-100, min(100, int(priority) * (-10 if is_lowest_first else 10))) if priority else None
+def _priority_of(priority: int | None, options: Mapping[str, Any]) -> int | None:
+    """Each of Celery's steps counts as ten of ours, which is 100 seconds of waiting. Higher numbers go first, as on
+    RabbitMQ, unless the application has one of Redis's options for priorities: there lower numbers go first."""
+    if not priority:
+        return None
+    step = -10 if "priority_steps" in options or options.get("queue_order_strategy") == "priority" else 10
+    return max(-100, min(100, int(priority) * step))

@@ -37,8 +37,9 @@ from oncekeeper import (
     current_task,
 )
 from oncekeeper.celery import chords, revokes
+from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.interrupter import Interrupted, Watched
-from oncekeeper.celery.message import STEP, CeleryCall, message_of, submit_of
+from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.worker import CeleryWorker
 
@@ -51,6 +52,7 @@ class _Attempt:
     sends: Sends
     stand_in: Callable[[], Any] | None = None
     """Returns the result in place of the task's code, which has taken effect before."""
+    is_requeued: bool = False
 
 
 _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
@@ -76,7 +78,7 @@ class TaskRunner:
             except Exception as error:  # for example, accept_content does not allow the message
                 mark_failed(self._worker, self.task.name, arguments, running.id_text, error)
                 raise
-            if self._is_revoked(request, revokes.REVOKE, arguments.since):
+            if persistently(partial(self._is_revoked, request, revokes.REVOKE, arguments.since)):
                 request._announce_revoked("revoked", False, None, False)
                 return "not run: it was revoked"
             if request.revoked():
@@ -138,19 +140,23 @@ class TaskRunner:
         message.properties["delivery_tag"] = os.urandom(8).hex()
         message.headers.pop("compression", None)  # kombu has decompressed the body
         with sends.holding():
-            sends.add(self._app.client, submit_of(message, current_task().queue))
+            sends.add(
+                self._app.client,
+                ready(message, current_task().queue, self._worker.app.conf.broker_transport_options),
+            )
 
     def _trace(self, attempt: _Attempt) -> object:
         request = attempt.request
         args, kwargs, canvas = request.message.payload
         fields = {**request.request_dict, "is_eager": False, **(canvas or {})}
         _attempt.set(attempt)
+        request.on_reject = partial(self._rejected, attempt)
         request.on_accepted(os.getpid(), time.monotonic())
         try:
             result, ending, runtime, text = self._tracer(request.id, args, kwargs, fields)
         except Interrupted as stopped:
             task_ready(request)
-            return self._stopped(request, stopped)
+            return self._stopped(attempt, stopped)
         except Exception as error:
             # The task's code may have taken effect, so this is no failure of the task.
             task_ready(request)
@@ -159,23 +165,27 @@ class TaskRunner:
         if ending is None:
             is_plain = result is None or type(result) in (bool, int)
             return None if request.ignore_result else result if is_plain else text
-        if ending.state == states.REJECTED and ending.retval.requeue:
-            if self.task.acks_late:  # otherwise Celery has acknowledged the message, and drops it
-                request.message.delivery_info["redelivered"] = True
-                self._send_again(request, attempt.sends)
-                return "rejected, and sent again"
-        elif ending.state in (states.RETRY, states.IGNORED):
+        if ending.state in (states.RETRY, states.IGNORED):
             return f"{ending.state.lower()}: {saferepr(ending.retval)}"
+        if attempt.is_requeued:
+            return "rejected, and sent again"
         raise ending.retval
 
-    def _stopped(self, request: Request, stopped: Interrupted) -> object:
-        (reason,) = stopped.args
+    def _rejected(self, attempt: _Attempt, _logger: object, _errors: object, requeue: bool) -> None:
+        if requeue:
+            attempt.is_requeued = attempt.request.message.delivery_info["redelivered"] = True
+            self._send_again(attempt.request, attempt.sends)
+
+    def _stopped(self, attempt: _Attempt, stopped: Interrupted) -> object:
+        request, (reason,) = attempt.request, stopped.args
         if isinstance(reason, Terminated):
             if not request._already_revoked:
                 request._announce_revoked("terminated", True, reason.args[0], False)
             return "terminated while it ran"
         if isinstance(reason, TimeLimitExceeded):
             request.on_timeout(False, reason.args[0])
+            if attempt.is_requeued:
+                return "stopped at its time limit, and sent again"
             raise reason.with_traceback(stopped.__traceback__) from None
         raise reason
 

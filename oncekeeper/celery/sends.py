@@ -14,8 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
+from functools import partial
+from typing import Any
 
-from oncekeeper import Client, KeyConflict, OncekeeperError, current_task
+from oncekeeper import Client, Handle, KeyConflict, OncekeeperError, UnknownSubmit, current_task
+from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.message import ReadyMessage
 
 _BLOCK_MAX = 65_536  # of ``together``
@@ -26,7 +29,7 @@ class Sends:
     """The messages of one attempt. ``task_id`` is Oncekeeper's. ``is_repeated``: an earlier attempt was lost."""
 
     def __init__(self, client: Client, task_id: str, since: datetime | None, is_repeated: bool) -> None:
-        self.since = since
+        self._since = since
         self.is_repeated = is_repeated
         self.holds = False
         self._client = client
@@ -41,6 +44,11 @@ class Sends:
     def __exit__(self, *_: object) -> None:
         del _running[current_task().id_text]
 
+    @property
+    def since(self) -> datetime | None:
+        """From when on the id of the next message may be known. What follows a task got its id before the task."""
+        return self._since if self.holds or self._chord else None
+
     @contextmanager
     def holding(self) -> Iterator[None]:
         before, self.holds = self.holds, True
@@ -50,45 +58,56 @@ class Sends:
             self.holds = before
 
     @contextmanager
-    def of_chord(self, group_id: str) -> Iterator[None]:
-        before, self._chord = self._chord, (group_id, [])
+    def of_chord(self, name: str) -> Iterator[None]:
+        before, self._chord = self._chord, (name, [])
         try:
             yield
         finally:
             self._chord = before
 
-    def add(self, client: Client, submit: ReadyMessage) -> None:
+    def add(self, client: Client, message: ReadyMessage) -> None:
         if client is self._client and self._chord is not None:
-            group_id, sent = self._chord
-            self._once(submit, f"chord/{group_id}/{len(sent)}")
-            sent.append(submit)
+            name, sent = self._chord
+            self._once(message, f"chord/{name}/{len(sent)}")
+            sent.append(message)
         elif client is self._client and self.holds:
-            self._held.append(submit)
+            self._held.append(message)
         else:
-            submit.to(client, now=True)
+            message.to(client, now=True)
 
     def store(self) -> None:
         """The task has ended without a failure, and its handler is about to return."""
         for first in range(0, len(self._held), _BLOCK_MAX):
-            # Kafka has no blocks. There the keys let the next attempt store only what is missing.
-            with suppress(KeyConflict), self._client.together() if self._client.has_marks else nullcontext():
-                for at, submit in enumerate(self._held[first : first + _BLOCK_MAX], first):
-                    submit.to(self._client, key=f"{self._task_id}/{at}")
+            persistently(partial(self._store_block, first))
+
+    def _store_block(self, first: int) -> None:
+        # Kafka has no blocks. There the keys let the next attempt store only what is missing.
+        with suppress(KeyConflict), self._client.together() if self._client.has_marks else nullcontext():
+            for at, message in enumerate(self._held[first : first + _BLOCK_MAX], first):
+                message.to(self._client, key=f"{self._task_id}/{at}")
 
     def store_after_failure(self) -> None:
         """The handler is about to raise."""
-        for at, submit in enumerate(self._held):
-            self._once(submit, f"{self._task_id}/failed/{at}", after_failure=True)
+        for at, message in enumerate(self._held):
+            self._once(message, f"{self._task_id}/failed/{at}", self._client.handle(self._task_id))
 
-    def _once(self, submit: ReadyMessage, key: str, after_failure: bool = False) -> None:
-        after = self._client.handle(self._task_id) if after_failure else None
-        try:
-            is_known = submit.to(self._client, now=True, key=key, after=after).was_new is False
-        except KeyConflict:
-            is_known = True
-        if is_known and not self.is_repeated:
+    def _once(self, message: ReadyMessage, key: str, after: Handle[Any] | None = None) -> None:
+        may_be_known = self.is_repeated
+
+        def is_taken() -> bool:
+            nonlocal may_be_known
+            try:
+                is_known = message.to(self._client, now=True, key=key, after=after).was_new is False
+            except KeyConflict:
+                is_known = True
+            except UnknownSubmit:
+                may_be_known = True
+                raise
+            return is_known and not may_be_known
+
+        if persistently(is_taken):
             # No lost attempt has sent it. So a person has retried the task, or a frozen chord was applied again.
-            submit.to(self._client, now=True, after=after)
+            persistently(partial(message.to, self._client, now=True, after=after))
 
 
 def sends_here() -> Sends | None:

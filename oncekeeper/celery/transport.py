@@ -8,9 +8,8 @@ from celery import signals
 from celery.worker import WorkController
 from kombu.transport import base
 
-from oncekeeper import ClusterUnreachable, SubmitFailed, UnknownSubmit
 from oncekeeper.celery.channel import NO_WORKER, CeleryChannel
-from oncekeeper.celery.clients import SCHEME
+from oncekeeper.celery.clients import SCHEME, UNREACHED
 
 
 class CeleryTransport(base.Transport):
@@ -18,7 +17,7 @@ class CeleryTransport(base.Transport):
     driver_type = driver_name = "oncekeeper"
     implements = base.Transport.implements.extend(exchange_type=frozenset({"direct", "topic"}))
     # After these kombu repeats the publish as task_publish_retry_policy says, and then raises OperationalError.
-    connection_errors = recoverable_connection_errors = (ClusterUnreachable, SubmitFailed, UnknownSubmit)
+    connection_errors = recoverable_connection_errors = UNREACHED
     channel_errors = recoverable_channel_errors = ()
     consuming: CeleryChannel | None = None
 

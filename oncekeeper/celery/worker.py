@@ -30,10 +30,10 @@ class CeleryWorker:
     def __init__(self, app: Celery, warnings: list[str]) -> None:
         self.app = app
         self._warnings = warnings
-        pool = app.conf.worker_pool
-        self.has_threads = "thread" in str(getattr(pool, "__module__", pool))
+        pool = str(getattr(app.conf.worker_pool, "__module__", app.conf.worker_pool))
+        self.has_threads = "thread" in pool
         self.pool_cls = get_implementation("threads" if self.has_threads else "prefork")
-        self.concurrency: int | None = _number(app.conf.worker_concurrency)
+        self.concurrency: int | None = 1 if "solo" in pool else _number(app.conf.worker_concurrency)
         if self.concurrency is None:
             # One for each core, as in Celery. But nodes may share a machine, and each task takes a connection to
             # the application's database.

@@ -90,3 +90,25 @@ def test_arguments_that_fill_a_message_are_left_out(oncekeeper_cluster: InMemory
     handle = oncekeeper_cluster.submit(mail, "a" * (BODY_BYTES_MAX - len('{"to":""}')))
     oncekeeper_cluster.run_until_idle()
     assert [(letter.id, letter.arguments) for _, letter in told] == [(handle.id, {})]
+
+
+def test_each_cancelled_task_is_told_once(oncekeeper_cluster: InMemoryCluster) -> None:
+    _, mail, _ = shop()
+    told: list[Letter] = []
+    mail.app.on_cancelled(told.append)
+    handle = oncekeeper_cluster.submit(mail.options(delay="1h"), "ann")
+    handle.cancel()
+    handle.cancel()
+    oncekeeper_cluster.run_until_idle()
+    assert told == [Letter(handle.id, "shop.mail", {"to": "ann"}, "cancelled by human:test")]
+
+
+def test_a_task_that_runs_in_spite_of_a_cancel_is_not_told(oncekeeper_cluster: InMemoryCluster) -> None:
+    _, mail, _ = shop()
+    told: list[Letter] = []
+    mail.app.on_cancelled(told.append)
+    handle = oncekeeper_cluster.submit(mail, "ann")
+    handle.cancel()
+    handle.retry()
+    oncekeeper_cluster.run_until_idle()
+    assert (handle.status(), told) == ("executed", [])

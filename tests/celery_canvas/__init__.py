@@ -1,0 +1,1 @@
+"""Runs Celery's own integration tests of its canvas on our nodes: `make celery-canvas`."""

@@ -1,0 +1,325 @@
+"""Celery's tasks run unchanged on a real node, with a real Redis for their results."""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chord
+from celery.exceptions import NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from kombu.exceptions import ContentDisallowed
+
+from oncekeeper import TaskInfo
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from tests.support.celery_tasks import HOME, Shop, running_shop
+from tests.support.redis_server import redis_server
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with redis_server() as port:
+        settings = {"result_backend": f"redis://127.0.0.1:{port}", "worker_concurrency": 2}
+        with running_shop(tmp_path_factory.mktemp("celery"), **settings) as running:
+            yield running
+
+
+def task_of(shop: Shop, result: Any, state: str) -> TaskInfo:
+    """Waits for the task with Celery's id in this state."""
+
+    def look() -> TaskInfo | None:
+        found = (shop.client.handle(row["id"]).info() for row in shop.client.tasks(state))
+        return next((each for each in found if (each.key or "").startswith(f"{result.id}/")), None)
+
+    return eventually(f"a task of {result.id} is {state}", look)
+
+
+def test_a_task_gets_its_arguments_and_people_can_read_them(shop: Shop):
+    value = {"at": datetime(2030, 1, 2, tzinfo=UTC), "price": Decimal("1.10"), "big": 2**70, "who": "Zoë"}
+    result = shop.echo.delay(value=value)
+    assert result.get(WAIT_S) == value
+    task = task_of(shop, result, "executed")
+    assert (task.handler, task.queue, task.arguments["kwargs"]["value"]["who"]) == (
+        "celery.echo",
+        "celery",
+        "Zoë",
+    )
+
+
+def test_messages_that_are_large_compressed_or_no_plain_json_arrive(shop: Shop):
+    results = [
+        shop.describe.delay("x" * 2_000_000),
+        shop.describe.delay([math.inf, "\ud83d"]),
+        shop.describe.apply_async(["small"], compression="zlib"),
+    ]
+    assert [each.get(WAIT_S) for each in results] == ["2000000", "[inf, '\\ud83d']", "'small'"]
+
+
+class Bomb:
+    def __init__(self, file: Path) -> None:
+        self.file = file
+
+    def __reduce__(self) -> Any:
+        return Path.touch, (self.file,)
+
+
+def test_nobody_unpickles_what_the_application_does_not_accept(shop: Shop):
+    result = shop.describe.apply_async([Bomb(shop.home / "unpickled")], serializer="pickle")
+    with pytest.raises(ContentDisallowed):
+        result.get(WAIT_S)
+    task_of(shop, result, "dead")
+    assert not (shop.home / "unpickled").exists()
+
+
+def test_headers_queue_priority_and_task_id_of_a_call_arrive(shop: Shop):
+    for _ in range(2):  # the same id twice is two tasks, as in Celery
+        shop.held.apply_async(kwargs={"name": "twice"}, task_id="mine")
+    result = shop.request.apply_async(headers={"tenant": 7}, queue="mail out", priority=3)
+    headers, delivery, hostname = result.get(WAIT_S)
+    assert (headers["tenant"], delivery["routing_key"], delivery["priority"], hostname) == (
+        7,
+        "mail out",
+        3,
+        "celery@n1",
+    )
+    assert task_of(shop, result, "executed").priority == 30
+    eventually("both run", lambda: shop.effects("twice") == ["[]", "[]"])
+
+
+def test_a_task_is_sent_by_its_name_alone(shop: Shop):
+    assert shop.app.send_task("odd name/ü", kwargs={"name": "odd"}).get(WAIT_S) == "odd"
+    assert shop.client.submit("celery.echo", {"args": [5]}).result(WAIT_S) == 5
+    with pytest.raises(NotRegistered, match="nobody has it"):
+        shop.app.send_task("nobody has it").get(WAIT_S)
+
+
+def test_a_base_class_wraps_the_task_and_its_hooks_run(shop: Shop):
+    result = shop.based.delay()
+    assert result.get(WAIT_S) == ["base", result.id]
+    eventually("on_success", lambda: shop.effects(result.id) == ["on_success"])
+
+
+def test_a_worker_sends_its_signals_and_only_one_is_ready(shop: Shop):
+    shop.echo.delay(1).get(WAIT_S)
+    assert shop.effects("signal")[:4] == ["worker_init", "worker_process_init", "worker_ready", "worker_init"]
+    assert shop.effects("signal").count("worker_ready") == 1
+
+
+def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop):
+    first = shop.fail.s(name="broken", child=True).on_error(shop.held.si(name="errback"))
+    result = (first | shop.held.s(name="next")).delay()
+    with pytest.raises(KeyError, match="broken"):
+        result.get(WAIT_S)
+    task = task_of(shop, result.parent, "dead")
+    eventually("what it sent runs", lambda: shop.effects("errback") and shop.effects("broken-child"))
+    (attempt,) = eventually("the history has it", lambda: shop.client.handle(task.id).info().attempts)
+    assert (attempt.error, "raise KeyError(name)" in attempt.traceback) == ("KeyError: 'broken'", True)
+    shop.set("mended broken")
+    shop.client.handle(task.id).retry()
+    eventually("the chain ends", lambda: shop.app.backend.get_task_meta(result.id)["status"] == "SUCCESS")
+    assert (shop.effects("errback"), shop.effects("next")) == (["[]"], ["[None]"])
+
+
+def test_retry_ignore_and_reject_work_as_in_celery(shop: Shop):
+    assert shop.flaky.delay(name="flaky").get(WAIT_S) == 2
+    assert shop.effects("flaky") == ["0", "1", "2"]
+    assert shop.refuse.delay("requeue").get(WAIT_S) == "redelivered"
+    with pytest.raises(Reject):
+        shop.refuse.delay("drop").get(WAIT_S)
+    task_of(shop, ignored := shop.refuse.delay("ignore"), "executed")
+    assert ignored.state == "PENDING"
+
+
+def test_a_task_can_wait_for_its_child(shop: Shop):
+    assert shop.parent.delay().get(WAIT_S) == "child"
+
+
+def test_time_limits_of_one_call_stop_the_task(shop: Shop):
+    assert shop.wait.apply_async(["soft"], soft_time_limit=0.1).get(WAIT_S) == "soft"
+    result = shop.wait.apply_async(["hard"], time_limit=0.1)
+    with pytest.raises(TimeLimitExceeded):
+        result.get(WAIT_S)
+    task_of(shop, result, "dead")
+
+
+def test_tasks_that_are_revoked_expired_or_cancelled_do_not_run(shop: Shop):
+    shop.app.control.revoke("early")
+    early = shop.held.apply_async(kwargs={"name": "never"}, task_id="early")
+    expired = shop.held.apply_async(kwargs={"name": "never"}, countdown=0.2, expires=0.1)
+    far = shop.held.apply_async(kwargs={"name": "never"}, eta=datetime.now(UTC) + timedelta(days=400))
+    far.revoke()
+    cancelled = shop.held.apply_async(kwargs={"name": "never"}, countdown=3600)
+    shop.client.handle(task_of(shop, cancelled, "delayed").id).cancel()
+    for each in (early, expired, far, cancelled):
+        with pytest.raises(TaskRevokedError):
+            each.get(WAIT_S)
+    task_of(shop, early, "executed")
+    eventually("the signal", lambda: shop.effects(expired.id) == ["revoked terminated=False expired=True"])
+    assert shop.effects("never") == []
+
+
+def test_running_tasks_are_listed_and_can_be_terminated(shop: Shop):
+    results = [shop.wait.delay(name) for name in ("one", "two")]
+    eventually("as many run as worker_concurrency", lambda: shop.effects("one") and shop.effects("two"))
+    assert shop.app.control.inspect().ping() == {"celery@n1": {"ok": "pong"}}
+    active = shop.app.control.inspect().active()["celery@n1"]
+    assert {(each["id"], each["name"], *each["args"]) for each in active} == {
+        (results[0].id, "wait", "one"),
+        (results[1].id, "wait", "two"),
+    }
+    third = shop.held.delay(name="third")
+    results[0].revoke(terminate=True)
+    results[1].revoke(terminate=True, signal="SIGUSR1")
+    with pytest.raises(TaskRevokedError):
+        results[0].get(WAIT_S)
+    assert (results[1].get(WAIT_S), third.get(WAIT_S)) == ("soft", "third")
+    assert shop.effects("signal").count("worker_process_init") == 3  # the I/O worker, and two for tasks
+
+
+def rule(shop: Shop, result: Any, verdict: str) -> None:
+    task = task_of(shop, result, "suspect")
+    eventually("it waits for a person", lambda: shop.client.task(shop.client.handle(task.id).task_id)["held"])
+    shop.client.request("POST", "/v1/suspects/rule", json={"ids": [task.id], "verdict": verdict})
+
+
+def test_a_chain_goes_on_once_when_a_person_rules_that_its_task_was_executed(shop: Shop):
+    shop.set("trap ended ruled")
+    result = (shop.held.s(name="ruled") | shop.held.s(name="ruled-next")).delay()
+    rule(shop, result.parent, "executed")
+    assert result.get(WAIT_S) == "ruled-next"
+    assert (shop.effects("ruled"), shop.effects("ruled-next")) == (["[]"], ["['ruled']"])
+
+
+def test_a_chord_ends_once_if_its_last_member_dies_after_it_was_counted(shop: Shop):
+    shop.set("trap ended last")
+    result = chord([shop.late.s(name="last")], shop.held.s(name="callback")).delay()
+    assert result.get(WAIT_S) == "callback"
+    task_of(shop, result.parent.results[0], "executed")
+    assert (len(shop.effects("last")), shop.effects("callback")) == (2, ["[['last']]"])
+
+
+@pytest.mark.nightly
+def test_a_check_of_one_line_decides_and_the_chain_goes_on(shop: Shop):
+    shop.set("trap before unwritten")
+    shop.set("trap after written")
+    steps = shop.checked.s(name="unwritten") | shop.checked.s(name="written") | shop.held.s(name="end")
+    assert steps.delay().get(WAIT_S) == "end"
+    assert [shop.effects(name) for name in ("unwritten", "written", "end")] == [
+        ["[]"],
+        ["['unwritten']"],
+        ["[None]"],
+    ]
+
+
+@pytest.mark.nightly
+def test_a_task_that_a_person_lets_run_again_continues_its_chain_once(shop: Shop):
+    shop.set("trap sent again-next")
+    result = (shop.held.s(name="again") | shop.held.s(name="again-next")).delay()
+    rule(shop, result.parent, "not_executed")
+    assert result.get(WAIT_S) == "again-next"
+    follower = eventually(
+        "it is looked at", lambda: next(shop.client.tasks(handler="celery.oncekeeper:after_doubt"), None)
+    )
+    shop.client.handle(follower["id"]).result(WAIT_S)
+    assert (len(shop.effects("again")), len(shop.effects("again-next"))) == (2, 1)
+
+
+@pytest.mark.nightly
+def test_a_retry_and_an_errback_are_sent_once_if_the_worker_dies_at_the_end(shop: Shop):
+    shop.set("trap ended dying")
+    shop.set("trap ended failing")
+    assert shop.flaky.delay(name="dying").get(WAIT_S) == 2
+    failed = shop.fail.apply_async(
+        kwargs={"name": "failing"}, link_error=shop.held.si(name="failing-errback")
+    )
+    task_of(shop, failed, "dead")
+    eventually("the errback runs", lambda: shop.effects("failing-errback"))
+    assert (shop.effects("dying"), len(shop.effects("failing"))) == (["0", "0", "1", "2"], 2)
+    assert shop.effects("failing-errback") == ["[]"]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("trap", ["sending", "sent"])
+@pytest.mark.parametrize("member", ["late", "held"])
+def test_a_chord_ends_once_if_its_last_member_dies_with_the_claim(shop: Shop, trap: str, member: str):
+    name = f"{trap}-{member}"
+    shop.set(f"trap {trap} {name}")
+    result = chord([shop.app.tasks[member].s(name=f"{name}-member")], shop.held.s(name=name)).delay()
+    if member == "held":
+        rule(shop, result.parent.results[0], "executed")
+    assert result.get(120) == name
+    eventually(
+        "the chord is cleaned up",
+        lambda: (
+            shop.app.backend.client.get(shop.app.backend.get_key_for_group(result.parent.id, ".c")) == b"done"
+        ),
+        120,
+    )
+    assert shop.effects(name) == [f"[['{name}-member']]"]
+
+
+@pytest.mark.nightly
+def test_a_task_that_ignores_terminate_is_killed(shop: Shop):
+    result = shop.wait.delay("stubborn", stubborn=True)
+    eventually("it runs", lambda: shop.effects("stubborn"))
+    result.revoke(terminate=True)
+    with pytest.raises(TaskRevokedError):
+        result.get(WAIT_S)
+    task_of(shop, result, "suspect")
+
+
+@pytest.mark.nightly
+def test_celerys_own_worker_says_what_to_start_instead(shop: Shop):
+    command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks:app", "worker"]
+    env = os.environ | {HOME: str(shop.home)}
+    ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert ended.returncode == 1
+    assert "`celery worker` cannot use the broker oncekeeper://" in ended.stderr
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("backend", ["database", "counter"])
+def test_chords_of_other_backends_end_once_if_members_die(tmp_path: Path, backend: str):
+    url = {
+        "database": f"db+sqlite:///{tmp_path}/results.db",
+        "counter": f"tests.support.celery_tasks:CountingFiles+file://{tmp_path}",
+    }[backend]
+    with running_shop(tmp_path, result_backend=url, worker_concurrency=2) as shop:
+        shop.echo.delay(1).get(WAIT_S)
+        for trap in ("ended start", "ended a", "ended b", "sent all"):
+            shop.set(f"trap {trap}")
+        members = [shop.late.si(name="a"), shop.late.si(name="b")]
+        result = (shop.late.s(name="start") | chord(members, shop.held.s(name="all"))).delay()
+        assert result.get(WAIT_S) == "all"
+        shop.command("wait", "--idle", "--timeout", "60")
+        assert ([len(shop.effects(name)) for name in "ab"], shop.effects("all")) == ([2, 2], ["[['a', 'b']]"])
+    assert shop.effects("signal").count("worker_shutdown") == 1
+
+
+@pytest.mark.nightly
+def test_threads_run_pickled_tasks_if_the_application_asks_for_both(tmp_path: Path):
+    settings = {"worker_pool": "threads", "accept_content": ["json", "pickle"]}
+    with running_shop(tmp_path, result_backend=f"file://{tmp_path}", **settings) as shop:
+        assert shop.describe.apply_async([{1}], serializer="pickle").get(WAIT_S) == "{1}"
+        result = shop.wait.delay("thread")
+        eventually("it runs", lambda: shop.effects("thread"))
+        result.revoke(terminate=True)
+        with pytest.raises(TaskRevokedError):
+            result.get(WAIT_S)
+        assert shop.effects("signal").count("worker_process_init") == 1
+
+
+@pytest.mark.nightly
+def test_a_task_that_always_crashes_fails_and_calls_its_errback(shop: Shop):
+    result = shop.crash.apply_async(link_error=shop.held.si(name="crash-errback"))
+    with pytest.raises(WorkerLostError):
+        result.get(120)
+    eventually("the errback runs", lambda: shop.effects("crash-errback"))
+    assert (len(shop.effects("crash")), shop.effects("crash-errback")) == (4, ["[]"])

@@ -1,0 +1,214 @@
+"""A Celery application that knows nothing of Oncekeeper, and a node that runs it. Each task writes its effect into
+a file, where the tests count it."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from celery import Celery, Task, signals
+from celery.backends.filesystem import FilesystemBackend
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+
+HOME = "ONCE_TEST_CELERY"
+
+
+def write(home: Path, line: str) -> None:
+    with open(home / "effects", "a") as file:
+        file.write(f"{line}\n")
+
+
+def die_once(home: Path, trap: str) -> None:
+    """Kills this process if a test has set the trap."""
+    try:
+        (home / f"trap {trap}").unlink()
+    except FileNotFoundError:
+        return
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class CountingFiles(FilesystemBackend):
+    """Counts the members of chords as the backends for caches do."""
+
+    implements_incr = True
+
+    def apply_chord(self, header: Any, body: Any, **options: Any) -> None:
+        self._apply_chord_incr(header, body, **options)
+
+    def incr(self, key: bytes) -> int:
+        with open(self._filename(key), "ab") as file:
+            file.write(b"+")
+            return file.tell()
+
+
+def celery_of(home: Path) -> Celery:
+    app = Celery("shop", set_as_current=False)
+    app.conf.update(json.loads((home / "settings.json").read_text()))
+
+    def task(**options: Any) -> Any:
+        return lambda code: app.task(**{"name": code.__name__, "shared": False, **options})(code)
+
+    def step(*before: Any, name: str) -> str:
+        die_once(home, f"before {name}")
+        write(home, f"{name} {list(before)}")
+        die_once(home, f"after {name}")
+        return name
+
+    def was_written(*_: Any, name: str) -> bool:
+        return any(line.startswith(f"{name} ") for line in (home / "effects").read_text().splitlines())
+
+    task(name="held")(step)
+    task(name="late", acks_late=True)(step)
+    task(name="checked", on_doubt=was_written)(step)
+    task(name="odd name/ü", rate_limit="100/s")(step)
+
+    @task()
+    def echo(value: Any) -> Any:
+        return value
+
+    @task()
+    def describe(value: Any) -> str:
+        return repr(value) if len(repr(value)) < 1000 else str(len(value))
+
+    @task(bind=True)
+    def request(self: Task) -> Any:
+        return [self.request.headers, self.request.delivery_info, self.request.hostname]
+
+    @task(acks_late=True)
+    def fail(*_: Any, name: str, child: bool = False) -> None:
+        write(home, f"{name} fails")
+        if child:
+            app.tasks["held"].delay(name=f"{name}-child")
+        if not (home / f"mended {name}").exists():
+            raise KeyError(name)
+
+    @task(bind=True, acks_late=True, autoretry_for=(OSError,), default_retry_delay=0)
+    def flaky(self: Task, name: str) -> int:
+        write(home, f"{name} {self.request.retries}")
+        if self.request.retries < 2:
+            raise OSError(name)
+        return self.request.retries
+
+    @task(bind=True, acks_late=True)
+    def refuse(self: Task, how: str) -> str:
+        if self.request.delivery_info["redelivered"]:
+            return "redelivered"
+        raise Ignore() if how == "ignore" else Reject(how, requeue=how == "requeue")
+
+    @task(acks_late=True)
+    def crash() -> None:
+        write(home, "crash now")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    @task()
+    def parent() -> Any:
+        return echo.delay("child").get(timeout=60, interval=0.02, disable_sync_subtasks=False)
+
+    @task()
+    def wait(name: str, stubborn: bool = False) -> str:
+        write(home, f"{name} waits")
+        while not (home / f"go {name}").exists():
+            try:
+                time.sleep(0.02)
+            except SoftTimeLimitExceeded:
+                return "soft"
+            except BaseException:
+                if not stubborn:
+                    raise
+        return "gone"
+
+    class Base(Task):
+        def __call__(self, *args: Any, **kwargs: Any) -> Any:
+            return ["base", super().__call__(*args, **kwargs)]
+
+        def on_success(self, result: Any, task_id: str, *_: Any) -> None:
+            write(home, f"{task_id} on_success")
+
+    @task(base=Base, bind=True)
+    def based(self: Task) -> str:
+        return self.request.id
+
+    return app
+
+
+def _listen(home: Path) -> None:
+    def told(signal: Any, **_: Any) -> None:
+        write(home, f"signal {signal.name}")
+
+    def revoked(request: Any, terminated: bool, expired: bool, **_: Any) -> None:
+        write(home, f"{request.id} revoked {terminated=} {expired=}")
+
+    def sending(body: Any, **_: Any) -> None:
+        die_once(home, f"sending {body[1].get('name')}")
+
+    def sent(body: Any, **_: Any) -> None:
+        die_once(home, f"sent {body[1].get('name')}")
+
+    def ended(kwargs: Any, **_: Any) -> None:
+        die_once(home, f"ended {kwargs.get('name')}")
+
+    for name in ("init", "process_init", "ready", "process_shutdown", "shutdown"):
+        getattr(signals, f"worker_{name}").connect(told, weak=False)
+    signals.task_revoked.connect(revoked, weak=False)
+    signals.before_task_publish.connect(sending, weak=False)
+    signals.after_task_publish.connect(sent, weak=False)
+    signals.task_postrun.connect(ended, weak=False)
+
+
+class Shop:
+    """What a test sees: the application as a sender has it, and its effects."""
+
+    def __init__(self, home: Path) -> None:
+        from oncekeeper import Client
+
+        self.home = home
+        self.app = celery_of(home)
+        self.client = Client(home / "oncekeeper-data")
+
+    def __getattr__(self, name: str) -> Any:
+        return self.app.tasks[name]
+
+    def effects(self, name: str) -> list[str]:
+        """Returns the lines that begin with this word, without it."""
+        lines = (line.partition(" ") for line in (self.home / "effects").read_text().splitlines())
+        return [rest for first, _, rest in lines if first == name]
+
+    def set(self, name: str) -> None:
+        (self.home / name).touch()
+
+    def command(self, *arguments: str) -> Any:
+        from tests.support.cli_shop import oncekeeper
+
+        return oncekeeper(self.home, *arguments)
+
+
+@contextmanager
+def running_shop(home: Path, **settings: Any) -> Iterator[Shop]:
+    from unittest.mock import patch
+
+    from oncekeeper.node.cluster.directory import create
+
+    data = home / "oncekeeper-data"
+    (home / "effects").touch()
+    (home / "settings.json").write_text(json.dumps({"broker_url": f"oncekeeper://{data}", **settings}))
+    root = Path(__file__).resolve().parents[2]
+    create(data, nodes=1, app=f"{__name__}:app", app_dir=root, settings={"session_timeout_ms": 20_000})
+    shop = Shop(home)
+    with patch.dict(os.environ, {HOME: str(home)}):
+        shop.command("cluster", "up", "--detach")
+    try:
+        yield shop
+    finally:
+        shop.command("cluster", "down", "--timeout", "5")
+        shop.app.close()
+
+
+if HOME in os.environ:
+    app = celery_of(Path(os.environ[HOME]))
+    _listen(Path(os.environ[HOME]))

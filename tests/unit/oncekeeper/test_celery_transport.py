@@ -1,0 +1,153 @@
+"""What a program that sends Celery's tasks stores, and what it is refused. No node runs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import EncodeError, OperationalError
+
+from oncekeeper import Client, UnknownSubmit
+from oncekeeper.celery import bindings
+from oncekeeper.celery.clients import client_of, cluster_of
+from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.names import fit
+from oncekeeper.cli.preparing import open_log
+from oncekeeper.message.envelope import NAME, TaskBatch
+from oncekeeper.node.cluster.directory import create
+
+
+@pytest.fixture
+def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
+    open_log(create(tmp_path / "data", nodes=1, app="shop:app", app_dir=tmp_path))
+    with Celery(broker=f"oncekeeper://{tmp_path}/data", set_as_current=False) as made:
+        monkeypatch.setattr(bindings, "current_app", made)
+        yield made
+        client_of(made.conf.broker_url).close()
+
+
+def stored(app: Celery) -> list[TaskBatch]:
+    def read(log: Any) -> list[TaskBatch]:
+        return [each.batch for partition in range(12) for each in log.read(partition, 0, 100, 1 << 20)]
+
+    return client_of(app.conf.broker_url).with_log(read)
+
+
+def test_kombu_knows_the_scheme_without_an_import():
+    program = "import celery; print(celery.Celery(broker='oncekeeper://').connection().transport.driver_name)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "oncekeeper\n"
+
+
+@pytest.mark.parametrize(
+    ("url", "cluster"),
+    [
+        ("oncekeeper://", None),
+        ("oncekeeper:///var/my%20data", "/var/my data"),
+        ("oncekeeper://./data", "./data"),
+        ("oncekeeper://a:1,b.example:2/", "https://a:1,https://b.example:2"),
+    ],
+)
+def test_the_url_names_the_cluster(url: str, cluster: str | None):
+    assert cluster_of(url) == cluster
+
+
+def test_every_name_gets_one_of_its_own_that_is_allowed():
+    names = [
+        "a b",
+        "a/b",
+        "a_b",
+        "",
+        ".a",
+        "x" * 300,
+        "x" * 301,
+        "ü",
+        "on_dead",
+        "a.on_held",
+        "oncekeeper:revoke",
+    ]
+    assert len({fit(name) for name in names}) == len(names)
+    assert [
+        name for name in names if not NAME.fullmatch(f"celery.{fit(name)}") or not NAME.fullmatch(fit(name))
+    ] == []
+    assert [name for name in names if fit(name) == name] == ["a_b"]
+
+
+@pytest.mark.parametrize("lost_answers", [1, 100])
+def test_a_publish_that_is_repeated_stores_one_task(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, lost_answers: int
+):
+    put, tries = Client._put, []
+
+    def lose_answer(client: Client, batches: Any, *more: Any) -> Any:
+        tries.append(known := put(client, batches, *more))
+        if len(tries) <= lost_answers:
+            raise UnknownSubmit("no answer", batches[0].ids)
+        return known
+
+    monkeypatch.setattr(Client, "_put", lose_answer)
+    if lost_answers == 1:
+        app.send_task("add")
+    else:
+        with pytest.raises(OperationalError, match="no answer"):
+            app.send_task("add")
+    assert (len(tries) > 1, len(stored(app))) == (True, 1)
+
+
+def test_options_of_a_call_become_those_of_its_task(app: Celery):
+    app.conf.broker_transport_options = {"priority_steps": list(range(10))}
+    eta = datetime.now(UTC).timestamp() + 100
+    app.send_task("add", eta=datetime.fromtimestamp(eta, UTC), time_limit=10, priority=9, queue="slow")
+    (task,) = stored(app)
+    assert (task.handler, task.queue, task.ttr_ms, task.priority) == ("celery.add", "slow", 15_000, -90)
+    assert task.due_ms >= int(eta * 1000) - 1
+
+
+def test_a_topic_exchange_gives_each_bound_queue_a_task(app: Celery):
+    news = Exchange("news", "topic")
+    patterns = {"all": "#", "eu": "eu.*", "us": "us.*", "deep": "eu.*.*"}
+    app.conf.task_queues = [Queue(name, news, pattern) for name, pattern in patterns.items()]
+    app.send_task("tell", exchange="news", routing_key="eu.sport")
+    assert sorted(task.queue for task in stored(app)) == ["all", "eu"]
+
+
+def test_a_message_that_is_too_large_is_refused_when_it_is_sent(app: Celery):
+    with pytest.raises(EncodeError, match=r"add: the message has \d+ bytes, the most is 16777216"):
+        app.send_task("add", ["x" * (16 << 20)])
+
+
+@pytest.mark.parametrize(
+    ("act", "named"),
+    [
+        (lambda app: app.control.inspect().stats(), "command 'stats'"),
+        (lambda app: app.control.shutdown(), "command 'shutdown'"),
+        (lambda app: app.control.revoke_by_stamped_headers({"a": 1}), "command 'revoke_by_stamped_headers'"),
+        (lambda app: app.control.revoke("a", terminate=True, signal="HUP"), "signal='HUP'"),
+        (lambda app: app.control.purge(), "purge"),
+        (
+            lambda app: app.send_task("add", exchange="everybody", routing_key="all"),
+            "fanout exchange 'everybody'",
+        ),
+        (lambda app: app.send_task("add", exchange="x", routing_key="y"), "routing key 'y'"),
+        (lambda app: app.connection().Producer().publish({}, routing_key="q"), "task_protocol=2"),
+    ],
+)
+def test_what_is_not_supported_is_refused_by_name(app: Celery, act: Any, named: str):
+    app.conf.task_queues = [Queue("celery"), Broadcast("everybody")]
+    with pytest.raises(NotSupported, match=named):
+        act(app)
+    assert stored(app) == []
+
+
+def test_a_revoke_is_stored_without_a_node(app: Celery):
+    app.control.revoke(["a", "b"])
+    client, now = client_of(app.conf.broker_url), datetime.now(UTC)
+    found = [client.has_key(f"revoke/{each}", queue="celery.oncekeeper", since=now) for each in "abc"]
+    assert found == [True, True, False]
