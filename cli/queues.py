@@ -114,7 +114,7 @@ def _handler_cells(row: dict[str, Any]) -> tuple[object, ...]:
         rate_text(row["starts"], row["window_ms"]) or None,
         row["concurrency"] or None,
         row["priority"],
-        "; ".join(dict.fromkeys((measured["why"], measured["why_kind"]))),
+        f"length: {measured['why']}; kind: {measured['why_kind']}",
     )
 
 

@@ -42,6 +42,10 @@ async def use() -> None:
     charge.submit(1, colour=2)    # error
     charge.options(key="k").submit(1, key="k")  # error
     charge.options(colour="red")  # error
+    charge.options(if_fails="skip")  # error
+    charge.submit(1).status() == "done"  # error
+    app.task(on_doubt="retry")    # error
+    app.task(kind="thread")       # error
     fetch.submit(5)               # error
     plain.submit(n="x")           # error
 
