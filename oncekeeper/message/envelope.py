@@ -428,9 +428,10 @@ def check_priority(priority: object) -> int | None:
 def _split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None]:
     """Returns who submitted the task, its ``tracestate``, and its priority. An invalid value stays in the first
     text. ``priority``: the message's field, which goes before the text. Raises InvalidTask if that is wrong."""
-    by, state, given = submitted_by or "", "", check_priority(priority)
-    if "\t" not in by:
-        return by, state, given
+    by = submitted_by or ""
+    if (priority is None or priority is msgspec.UNSET) and "\t" not in by:
+        return by, "", None
+    state, given = "", check_priority(priority)
     before, found, text = by.rpartition(_STATE_FOLLOWS)
     if found and _TRACESTATE.fullmatch(text):
         by, state = before, text
