@@ -10,10 +10,13 @@ and time only passes when the test says so. So every run of a test does exactly 
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from oncekeeper.app import App, Submitter
@@ -183,7 +186,7 @@ class InMemoryCluster:
         """Submits what was committed with ``submit_in``, as the workers of real nodes do. Returns the number of
         tasks."""
         count = 0
-        if app.outbox is not None:
+        if app.outbox is not None and not _is_djangos_real_one(app.outbox):
             app.outbox.create()
             while moved := app.outbox.move(self.client):
                 count += moved
@@ -363,3 +366,26 @@ class InMemoryCluster:
 
     def __repr__(self) -> str:
         return f"<InMemoryCluster {self.nodes}, {self._world.ledger.counts()}>"
+
+
+def _is_djangos_real_one(outbox: object) -> bool:
+    """Django's tests run on a database of their own, but the URL in ``App(outbox=...)`` still names the real one.
+    The tasks that wait there are not the test's."""
+    engine: Any = getattr(outbox, "engine", None)
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    if engine is None or not hasattr(state, "saved_data"):
+        return False
+    import sqlalchemy as sa
+
+    of_tests = {
+        Path(str(each.settings_dict["NAME"])).name for each in sys.modules["django.db"].connections.all()
+    }
+    if Path(engine.url.database or "").name in of_tests or not sa.inspect(engine).has_table(
+        "django_migrations"
+    ):
+        return False
+    warnings.warn(
+        "App(outbox=...) names Django's real database, so the test leaves its tasks alone: use oncekeeper.django",
+        stacklevel=2,
+    )
+    return True

@@ -17,6 +17,10 @@ THREADS = 8
 """Each may hold a connection. PostgreSQL allows 100 by default, so three nodes leave most of them to the site."""
 POOL_SIZE = 4  # psycopg's default
 KEYS = ("NAME", "DATABASES", "THREADS", "INCLUDE", "TASK_DEFAULTS")
+NOT_IN_PRODUCTION = (
+    "DEBUG is False, so this may be a database in production, and `dev` would take its tasks away from "
+    "the real nodes. Use the settings for development, or `manage.py oncekeeper cluster up`"
+)
 
 
 class WrongSetting(ImproperlyConfigured, ApplicationError):

@@ -9,6 +9,7 @@ from django.db import close_old_connections, connections, reset_queries
 
 from oncekeeper.app import App
 from oncekeeper.context import CurrentTask
+from oncekeeper.django.in_tests import calling_on_commit, sparing_the_test, with_connections_of_test
 from oncekeeper.django.isolation import is_testing
 
 
@@ -20,7 +21,8 @@ def look_after_connections(app: App) -> None:
         nonlocal running_async
         handler = app.handlers[task.handler]
         if is_testing():
-            yield from _in_a_test()
+            with sparing_the_test(), with_connections_of_test() if handler.is_async else calling_on_commit():
+                yield
         elif handler.is_async:
             # All async tasks of a process share the thread of sync_to_async, and its connections. Another task may
             # be reading from a cursor there, so only the first and the last task close a connection that works.
@@ -59,13 +61,3 @@ def _close_broken() -> None:
 def _close_all() -> None:
     if not is_testing():
         connections.close_all()
-
-
-def _in_a_test() -> Generator[None, None, None]:
-    """Leaves the test's connections open. A TestCase never commits, so this calls the task's ``on_commit``
-    functions."""
-    before = {each.alias: len(each.run_on_commit) for each in connections.all(initialized_only=True)}
-    yield
-    for each in connections.all(initialized_only=True):
-        while len(each.run_on_commit) > (first := before.get(each.alias, 0)):
-            each.run_on_commit.pop(first)[1]()

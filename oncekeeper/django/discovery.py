@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 import pkgutil
+import re
 from importlib import import_module
 from pathlib import Path
 
 from django.apps import apps
 from django.utils.module_loading import module_has_submodule
+
+_OURS = re.compile(rb"oncekeeper|django[._]tasks")
 
 _log = logging.getLogger("oncekeeper.django")
 
@@ -18,10 +21,10 @@ def import_tasks() -> None:
     for config in apps.get_app_configs():
         if not module_has_submodule(config.module, "tasks"):
             continue
-        is_ours = not {"site-packages", "dist-packages"} & set(Path(config.path).parts)
+        is_ours = _may_be_ours(Path(config.path))
         try:
             module = import_module(f"{config.name}.tasks")
-        except ModuleNotFoundError as error:
+        except Exception as error:
             if is_ours:
                 raise
             # Installed packages often have tasks for a library that the project does not use.
@@ -34,3 +37,11 @@ def import_tasks() -> None:
                 part in ("tests", "conftest", "__main__") or part.startswith("test_") for part in inner
             ):
                 import_module(found.name)
+
+
+def _may_be_ours(folder: Path) -> bool:
+    """Whether an application is a part of the project, or an installed package whose tasks are for us."""
+    if not {"site-packages", "dist-packages"} & set(folder.parts):
+        return True
+    files = [*folder.glob("tasks.py"), *folder.glob("tasks/**/*.py")]
+    return any(_OURS.search(file.read_bytes()) for file in files)

@@ -9,11 +9,8 @@ outside of transactions, elsewhere                  its row is inserted at once
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -23,6 +20,7 @@ from django.db import connections, transaction
 from oncekeeper.databases import DatabaseOutbox, insert_rows, running_task
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.isolation import is_real, is_testing
+from oncekeeper.django.loops import in_djangos_thread
 from oncekeeper.errors import InvalidTask
 
 if TYPE_CHECKING:
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _HERE = object()
-_THREAD_S_MAX = 10.0  # how long an event loop waits until Django's thread is free
 
 
 class DjangoOutbox(DatabaseOutbox):
@@ -55,7 +52,7 @@ class DjangoOutbox(DatabaseOutbox):
 
     def put(self, transaction: Any, rows: Sequence[Mapping[str, Any]]) -> None:
         if transaction is _HERE:
-            _in_djangos_thread(partial(self._put_here, rows))
+            in_djangos_thread(partial(self._put_here, rows))
         elif (alias := getattr(transaction, "alias", None)) not in self.databases:
             names = ", ".join(f'connections["{each}"]' for each in self.databases) or "none"
             rule = f'must be the connection of a database in ONCEKEEPER["DATABASES"] ({names})'
@@ -94,10 +91,10 @@ class DjangoOutbox(DatabaseOutbox):
         return found
 
     def create(self) -> None:
-        _in_djangos_thread(lambda: [each.database.prepare() for each in self._in_reach()])
+        in_djangos_thread(lambda: [each.database.prepare() for each in self._in_reach()])
 
     def move(self, client: Client) -> int:
-        return _in_djangos_thread(lambda: sum(each.move(client) for each in self._in_reach()))
+        return in_djangos_thread(lambda: sum(int(each.move(client)) for each in self._in_reach()))
 
     def _in_reach(self) -> list[Any]:
         """Returns the tables, without those that the running test may not use."""
@@ -117,35 +114,3 @@ def _has_begun(connection: Any) -> bool:
         blocks = connection.atomic_blocks
         return not blocks or not getattr(blocks[-1], "_from_testcase", False)
     return connection.connection is not None and not connection.autocommit
-
-
-def _in_djangos_thread(work: Callable[[], T]) -> T:
-    """Calls ``work``. Django refuses to use a database on an event loop. There the work goes to the thread that
-    ``sync_to_async`` uses, which also has the open transaction, if there is one. The loop waits meanwhile."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return work()
-    started: list[bool] = []
-
-    def unless_given_up() -> Any:
-        started.append(True)
-        return work() if started[0] else None
-
-    async def wait() -> T:
-        done: asyncio.Future[T] = asyncio.ensure_future(sync_to_async(unless_given_up)())
-        await asyncio.wait([done], timeout=_THREAD_S_MAX)
-        started.append(False)
-        if not started[0]:  # that thread may be waiting for our loop
-            raise InvalidTask(
-                "submit", "blocks the event loop, and Django's thread is busy: await submit_async"
-            )
-        return await done
-
-    helper = ThreadPoolExecutor(1)
-    loop = asyncio.new_event_loop()
-    try:
-        return helper.submit(copy_context().run, loop.run_until_complete, wait()).result()
-    finally:
-        helper.shutdown()
-        loop.close()

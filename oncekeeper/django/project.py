@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from django.conf import settings
+
 from oncekeeper.app import App
-from oncekeeper.django.conf import WrongSetting, read_settings
+from oncekeeper.django.conf import NOT_IN_PRODUCTION, WrongSetting, read_settings
 from oncekeeper.django.connections import look_after_connections
+from oncekeeper.django.isolation import is_testing
 from oncekeeper.django.outbox import DjangoOutbox
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import Handler
 
 DEFAULTS = {"ttr": "none", "retries": 0}
+
+_log = logging.getLogger("oncekeeper.django")
 
 
 class ProjectApp(App):
@@ -26,6 +32,16 @@ class ProjectApp(App):
             raise WrongSetting(f"ONCEKEEPER: {error}") from None
         self.outbox = DjangoOutbox(self, given.databases)
         look_after_connections(self)
+        self.worker_start(self._beware_of_dev)
+
+    def _beware_of_dev(self) -> None:
+        """`oncekeeper dev` deletes a cluster that it has made, with the tasks that it has taken from the outbox."""
+        if not is_testing() and self.settings.databases and self.client.cluster.is_of_dev:
+            if not settings.DEBUG:
+                raise WrongSetting(NOT_IN_PRODUCTION)
+            _log.warning(
+                "tasks that have not run are lost when `dev` ends; `manage.py oncekeeper dev` keeps them"
+            )
 
     def default_name(self, function: Callable[..., Any], short: str) -> str:
         """Includes the module, because two applications of a project may each have a task ``notify``."""

@@ -84,6 +84,7 @@ class EngineOutbox(DatabaseOutbox):
         orm.registry().map_imperatively(self._row, self.table)
         # Only now is it known which connection a Session uses.
         event.listen(self._row, "before_insert", lambda mapper, connection, row: self._check(connection))
+        self.engine = engine
         self.dialect = engine.dialect.name
         self.file = None if is_postgres else self._place
         super().__init__(app, [self], {} if handlers is None else handlers)

@@ -11,6 +11,7 @@ import signal
 import sqlite3
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -31,9 +32,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, UnknownTask
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.message.times import wall_ms
 from oncekeeper.sql import late_client, outbox
-from oncekeeper.sql.outbox_table import TABLE
+from oncekeeper.sql.outbox_table import TABLE, OutboxTable
 from tests.support.docs import DOCS
 from tests.support.postgres import CommitProxy, not_as_guest, running_postgres
 
@@ -92,7 +94,7 @@ def with_psycopg2(place: str, ask: Ask, commits: bool) -> None:
     with_a_driver(psycopg2, place, ask, commits)
 
 
-def with_django(place: str, ask: Ask, commits: bool) -> None:
+def add_to_django(place: str, alias: str) -> None:
     kind, _, rest = place.partition("://")
     if kind == "sqlite":
         settings = {"ENGINE": "django.db.backends.sqlite3", "NAME": rest.removeprefix("/")}
@@ -100,12 +102,17 @@ def with_django(place: str, ask: Ask, commits: bool) -> None:
         found = sa.make_url(place)
         settings = {"ENGINE": "django.db.backends.postgresql", "NAME": found.database or ""}
         settings |= {"USER": found.username or "", "HOST": found.host or "", "PORT": str(found.port)}
+    settings["TEST"] = {"NAME": settings["NAME"]}
     if not django.conf.settings.configured:
         django.conf.settings.configure()
         django.setup()
-    django.db.connections.databases["shop"] = django.db.connections.configure_settings({"default": settings})[
+    django.db.connections.databases[alias] = django.db.connections.configure_settings({"default": settings})[
         "default"
     ]
+
+
+def with_django(place: str, ask: Ask, commits: bool) -> None:
+    add_to_django(place, "shop")
     connection = django.db.connections.create_connection("shop")
     django.db.connections["shop"] = connection
     with contextlib.closing(connection):
@@ -160,8 +167,25 @@ def test_a_task_exists_exactly_if_the_transaction_commits(
         )
 
 
+@pytest.fixture(params=["sqlalchemy", "django"])
+def library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Runs a test with each implementation of UserDatabase, which moves and reads the rows."""
+
+    def through_django(app: str, engine_outbox: Any, handlers: Any) -> OutboxTable:
+        engine_outbox.prepare()  # in place of `migrate`
+        url = engine_outbox.engine.url.render_as_string()
+        add_to_django(url, alias=url)
+        return OutboxTable(app, DjangoDatabase(url), handlers)
+
+    if request.param == "django":
+        monkeypatch.setattr(outbox, "OutboxTable", through_django)
+    yield
+    if request.param == "django":
+        django.db.connections.close_all()
+
+
 @pytest.fixture
-def shop(tmp_path: Path) -> Any:
+def shop(tmp_path: Path, library: None) -> Any:
     app = App("shop", outbox=f"sqlite:///{tmp_path}/shop.db")
 
     @app.task(on_doubt="rerun")
@@ -355,7 +379,7 @@ def test_the_first_row_of_a_key_decides_its_options(
     assert oncekeeper_cluster.runs(first) == 1
 
 
-def test_the_first_row_of_a_key_decides_while_another_node_moves_it(postgres: str) -> None:
+def test_the_first_row_of_a_key_decides_while_another_node_moves_it(postgres: str, library: None) -> None:
     place = f"postgresql+psycopg://{postgres}"
     app = App("racing", outbox=place)
     letter, table = app.task(name="print")(print_letter), app.outbox
@@ -367,7 +391,9 @@ def test_the_first_row_of_a_key_decides_while_another_node_moves_it(postgres: st
             letter.options(key="a", **options).submit_in(work, "hello")
 
     quick: Any = Stored()
-    slow: Any = Stored(lambda: (submit(), table.move(quick)))
+    # In a thread, because Django has one connection for each.
+    other = threading.Thread(target=lambda: table.move(quick))
+    slow: Any = Stored(lambda: (submit(), other.start(), other.join()))
     submit(ttr=7)
     table.move(slow)
     assert [each["ttr_ms"] for each in quick.options] == [7000, 0]
@@ -495,10 +521,10 @@ async def test_a_connection_of_an_asynchronous_driver_is_refused(shop: Any, post
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_tasks_are_moved_again_after_the_database_has_closed_all_connections(
-    postgres: str, driver: str
+    postgres: str, library: None, driver: str
 ) -> None:
     place = f"postgresql+{driver}://{postgres}"
-    app = App(driver, outbox=place)
+    app = App(f"shop_{uuid.uuid4().hex}", outbox=place)
     outbox = app.outbox
     assert outbox is not None
 
@@ -673,7 +699,7 @@ def test_a_process_that_a_handler_forks_does_not_keep_the_rows_from_the_nodes(
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 def test_rows_with_large_bodies_are_moved_a_few_at_a_time(
-    database: str, request: pytest.FixtureRequest, tmp_path: Path
+    database: str, library: None, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     place = f"sqlite:///{tmp_path}/shop.db"
     if database == "postgresql":

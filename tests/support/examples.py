@@ -19,8 +19,8 @@ RECOVERY = "cluster/test_recovery.py"
 
 TESTED_BY: dict[str, dict[str, int]] = {
     "README.md": {COMMANDS: 3},
-    "start/django.md": {"cluster/test_django_page.py": 3},
     "start/django-tasks.md": {"cluster/test_django_tasks.py": 2},
+    "start/django.md": {"cluster/test_django_page.py": 7},
     "start/fastapi.md": {COMMANDS: 2, "cluster/test_example_shop.py": 3},
     "start/flask.md": {"cluster/test_flask_page.py": 3},
     "start/from-celery.md": {"unit/oncekeeper/test_coming_from_celery.py": 2},

@@ -206,7 +206,8 @@ def test_the_front_pages_link_to_every_page(path):
 
 NAME = re.compile(r"(?<![\w./<{*~-])((?:[\w-]+/)*[\w-]+\.(?:py|c))\b(?!\()")
 READERS_OWN = {
-    "letters.py", "manage.py", "mysite/tasks.py", "orders/views.py", "post.py", "shop.py", "worker.py",
+    "letters.py", "manage.py", "post.py", "shop.py", "worker.py",
+    "mysite/settings.py", "orders/tasks.py", "orders/tests.py", "orders/views.py",
     "test_cluster.py", "test_mended.py", "test_receipt.py",
 }  # fmt: skip
 """Files that the documentation lets its readers write."""

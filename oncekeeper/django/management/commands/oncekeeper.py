@@ -11,6 +11,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from oncekeeper.cli.program import run
+from oncekeeper.django.conf import NOT_IN_PRODUCTION
 from oncekeeper.django.isolation import is_testing
 
 APP = "oncekeeper.django:app"
@@ -71,10 +72,7 @@ def _keep_tasks_of_dev(words: list[str]) -> None:
         if exists(directory := directory_of(_value(words, "--dir") or _value(words, "--cluster"))):
             return
         if not settings.DEBUG:
-            raise CommandError(
-                "DEBUG is False, so this may be a database in production, and `dev` would take its tasks away from "
-                "the real nodes. Use the settings for development, or `manage.py oncekeeper cluster up`"
-            )
+            raise CommandError(NOT_IN_PRODUCTION)
         prepare(
             directory, nodes=1, app=APP, app_dir=Path(_value(words, "--app-dir") or ""), log={}, tls=False
         )
