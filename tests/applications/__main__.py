@@ -31,6 +31,12 @@ def main() -> int:
         "--having", default="", help="only applications in whose source this pattern is found"
     )
     parser.add_argument("--tree", type=Path, help="another checkout with a .venv, whose Oncekeeper is tested")
+    parser.add_argument(
+        "--searches",
+        type=int,
+        default=0,
+        help="how many filtered lists an audit checks; 0: no audit of counts",
+    )
     parser.add_argument("--show", action="store_true", help="only print the first application")
     given = parser.parse_args()
     if given.show:
@@ -71,18 +77,19 @@ def run(given: argparse.Namespace) -> int:
                 break
             seeds = seeds_having(given.having, WORLDS[name], first, count)
             folder = home / f"{name}-{seeds[0]}"
-            outcome = play(seeds, WORLDS[name], folder, port)
-            first, done, failed = seeds[-1] + 1, done + count, failed + len(outcome.failures)
-            for failure in outcome.failures:
+            outcome = play(seeds, WORLDS[name], folder, port, 0 if given.tree else given.searches)
+            wrong = [*outcome.failures, *outcome.wrongly_shown]
+            first, done, failed = seeds[-1] + 1, done + count, failed + len(wrong)
+            for failure in wrong:
                 print(failure)
             print(
-                f"--world {name} --seed {seeds[0]} --apps {count}: {len(outcome.failures)} wrong; "
+                f"--world {name} --seed {seeds[0]} --apps {count}: {len(wrong)} wrong; "
                 f"{outcome.effects} effects, {outcome.node_faults} faults of nodes, "
-                f"{outcome.crashes} workers crashed; "
+                f"{outcome.crashes} workers crashed; {outcome.audited.total()} tasks audited; "
                 f"{time.monotonic() - began:.0f} s so far",
                 flush=True,
             )
-            if not outcome.failures:
+            if not wrong:
                 shutil.rmtree(folder)
     print(f"{done} applications, {failed} wrong" + (f". The nodes' logs are in {home}" if failed else ""))
     if not failed:

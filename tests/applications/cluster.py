@@ -82,6 +82,7 @@ class Cluster(NodeProcesses):
         plugin_of(log_url).open(place, create=True).close()
         if world.forgets:
             (folder / "sitecustomize.py").write_text(FORGETFUL)
+        self.is_indexed = not log_url.startswith("kafka:")
         super().__init__(made, {"PYTHONPATH": str(folder), "PGUSER": NODES_USER})
         self._api = ApiClient([], http_token(read_secret(made.dir)))
         self._kill_at: dict[str, float] = {}
@@ -148,6 +149,13 @@ class Cluster(NodeProcesses):
             else:
                 found |= dict.fromkeys(ids, *counts)
         return found
+
+    def has_task(self, task_id: str) -> bool:
+        try:
+            self.request("GET", f"/v1/tasks/{task_id}/result")
+        except Refused:
+            return False
+        return True
 
     def end_in_history(self, task_id: str) -> str:
         """Returns how a task has ended, also if the ledger has forgotten it; empty if it has not."""

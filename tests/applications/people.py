@@ -36,8 +36,11 @@ def turns(over: threading.Event) -> Iterator[None]:
 class User:
     """What the program of an application calls. It writes down each answer of the cluster."""
 
-    def __init__(self, cluster: Cluster, witness: Witness, over: threading.Event) -> None:
-        self._cluster, self._witness, self._over = cluster, witness, over
+    def __init__(
+        self, cluster: Cluster, witness: Witness, over: threading.Event, goes_on: threading.Event
+    ) -> None:
+        """``goes_on``: no queue is resumed before this is set."""
+        self._cluster, self._witness, self._over, self._goes_on = cluster, witness, over, goes_on
         self._jobs: dict[str, str] = {}
 
     def submitted(self, job: str, by: str, handles: Iterable[Handle[Any]]) -> list[Handle[Any]]:
@@ -65,6 +68,7 @@ class User:
         tell("pause")
         yield
         self._over.wait(PAUSED_S)
+        next(_ for _ in turns(self._over) if self._goes_on.is_set())
         tell("resume")
 
     def wait_for_start(self, handle: Handle[Any]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from tests.applications import extras
 from tests.applications.plan import POISON_CRASHES, Application, Job, Step, World
 
 PULLED_TTR_S = 25
@@ -58,7 +59,7 @@ WORKERS = {"cpu": ['kind="cpu"'], "isolated": ["isolate=True"], "pulled": ['kind
 
 def module_text(apps: Iterable[Application], world: World, url: str) -> str:
     head = HEAD.format(url=url, outbox="engine" if world.has_outbox else None)
-    return "\n\n".join([head, *map(text_of, apps)])
+    return "\n\n".join([head, extras.SOURCE, *map(text_of, apps)])
 
 
 def text_of(app: Application) -> str:

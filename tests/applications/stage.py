@@ -1,4 +1,8 @@
-"""Runs many applications at the same time on one new cluster, until all have come to rest, and judges them."""
+"""Runs many applications at the same time on one new cluster, until all have come to rest, and judges them.
+
+If counts and lists are checked, the run has an *intermission*: nobody resumes a queue or rules on a suspect
+until all else has come to rest, and the cluster was compared with the audit. It is compared again at the end.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import pwd
 import threading
 import time
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -19,11 +23,14 @@ from typing import Any
 
 import psycopg
 
+from tests.applications.audit import audit
 from tests.applications.cluster import NODES_USER, Cluster, NoAnswer
+from tests.applications.extras import HANDLERS, Extras
 from tests.applications.facts import ENDED, Facts
 from tests.applications.model import Verdict, Wait, judge
 from tests.applications.people import Over, User, cancel_stuck, pull, rule_on_held
 from tests.applications.plan import FORGETS_S, Application, World, draw
+from tests.applications.shown import wrongly_shown
 from tests.applications.source import PULLED_TTR_S, module_text, text_of
 from tests.applications.unseen import shown_by_attention, unseen
 from tests.applications.witness import TABLES, Witness
@@ -62,10 +69,18 @@ class Outcome:
     effects: int
     node_faults: int
     crashes: int
+    wrongly_shown: list[str]
+    audited: Counter[str]
+    """How many tasks the audits had, by their state or by what they waited for."""
 
 
-def play(seeds: Sequence[int], world: World, folder: Path, port: int) -> Outcome:
-    """``folder``: a new one, for all files. ``port``: of a PostgreSQL server, in which this makes a database."""
+def play(
+    seeds: Sequence[int], world: World, folder: Path, port: int, searches: int = 0, log_url: str = ""
+) -> Outcome:
+    """``folder``: a new one, for all files. ``port``: of a PostgreSQL server, in which this makes a database.
+
+    ``searches``: how many filtered lists each audit checks; 0: there are no audits. A ledger that forgets has none,
+    because its counts are meant to shrink. ``log_url``: of the task log, if it is not in that database."""
     database = f"{world.name}_{seeds[0]}".replace("-", "_")
     url = f"postgresql://127.0.0.1:{port}/"  # it names no user, because the nodes have one of their own
     with ExitStack() as stack:
@@ -75,7 +90,8 @@ def play(seeds: Sequence[int], world: World, folder: Path, port: int) -> Outcome
                 server.execute(f'CREATE USER "{user}" SUPERUSER')
         server.execute(f"CREATE DATABASE {database}")
         stack.callback(server.execute, f"DROP DATABASE {database} WITH (FORCE)")
-        return _Stage([draw(seed, world) for seed in seeds], folder, url + database, stack).play()
+        apps = [draw(seed, world) for seed in seeds]
+        return _Stage(apps, folder, url + database, log_url, 0 if world.forgets else searches, stack).play()
 
 
 def _imported(path: Path) -> ModuleType:
@@ -95,7 +111,9 @@ def _is_alive(pid: int) -> bool:
 
 
 class _Stage:
-    def __init__(self, apps: list[Application], folder: Path, url: str, stack: ExitStack) -> None:
+    def __init__(
+        self, apps: list[Application], folder: Path, url: str, log_url: str, searches: int, stack: ExitStack
+    ) -> None:
         self.apps, self.world = apps, apps[0].world
         self.facts, self.witness = Facts(), Witness(folder)
         self.over = threading.Event()
@@ -104,6 +122,12 @@ class _Stage:
         self.news_at = time.time()
         self.history_at = 0.0
         self.has_rested = False
+        self.searches, self.goes_on = searches, threading.Event()
+        if not searches:
+            self.goes_on.set()
+        self.extras: Extras | None = None
+        self.wrongly_shown: list[str] = []
+        self.audited = Counter[str]()
 
         folder.mkdir(parents=True)
         (folder / "tests").symlink_to(Path(__file__).parents[1])
@@ -114,7 +138,7 @@ class _Stage:
         self.rest = b""
         self.database = stack.enter_context(psycopg.connect(url, autocommit=True))
         self.database.execute(TABLES)
-        self.cluster = Cluster(folder, MODULE, url, self.world)
+        self.cluster = Cluster(folder, MODULE, log_url or url, self.world)
         stack.callback(self.cluster.close)
         self.module = _imported(path)
         stack.callback(self.module.engine.dispose)
@@ -157,9 +181,12 @@ class _Stage:
         while True:
             self._pause(until)
             with suppress(NoAnswer):
-                if (failures := self._turn()) is not None:
+                if not self.goes_on.is_set():
+                    self._intermission()
+                elif (failures := self._turn()) is not None and self._compare("at the end"):
                     effects = sum(len(task.effects) for task in list(self.facts.tasks.values()))
-                    return Outcome(failures, effects, len(self.facts.kills), len(self.facts.crashes))
+                    faults = len(self.facts.kills), len(self.facts.crashes)
+                    return Outcome(failures, effects, *faults, self.wrongly_shown, self.audited)
 
     def _pause(self, until: float) -> None:
         time.sleep(0.5)
@@ -178,7 +205,9 @@ class _Stage:
     def _run_program(self, app: Application) -> None:
         self.facts.began[app.seed] = time.time()
         try:
-            getattr(self.module, f"program{app.seed}")(User(self.cluster, self.witness, self.over))
+            getattr(self.module, f"program{app.seed}")(
+                User(self.cluster, self.witness, self.over, self.goes_on)
+            )
         except Over:
             return
         except Exception:  # noqa: BLE001 - the model reports it
@@ -257,6 +286,42 @@ class _Stage:
         ended = {each for wait in waits for each in wait.before if self.facts.states.get(each) in ENDED}
         now = self.cluster.states([sorted(ended)])
         return [wait for wait in waits if any(now.get(each) == "waiting" for each in wait.before)]
+
+    def _intermission(self) -> None:
+        """Waits for a quiet point, compares, and lets people go on."""
+        self._look()
+        self._ask_states()
+        is_quiet = time.time() - self.news_at > QUIET_S and len(self.facts.began) == len(self.apps)
+        if not is_quiet or not self.cluster.is_whole():
+            return
+        self.extras = self.extras or Extras(self.cluster, self.module)  # now no kill harms them
+        if self._compare("in the middle"):
+            self.witness.write("release", "", 0)
+            self.extras.release()
+            self.goes_on.set()
+
+    def _compare(self, when: str) -> bool:
+        """Compares the cluster with the audit. Returns False if it is too early to tell: a task has moved
+        meanwhile, or may be about to, such as one that waits for its check."""
+        if self.extras is None:
+            return True
+        if (extras := self.extras.audited()) is None:
+            return False
+        self._ask_losses()
+        news_at, began = self.news_at, time.time()
+        paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
+        with self.lock:
+            verdicts = [judge(app, self.facts) for app in self.apps]
+            tasks = [*audit(self.apps, verdicts, self.facts, paused, self.cluster.has_task), *extras]
+        handlers = HANDLERS | {f"{MODULE}.{job.name}" for app in self.apps for job in app.jobs()}
+        wrong = wrongly_shown(self.cluster, tasks, paused, handlers, self.searches, self.apps[0].seed)
+        self._look()
+        self._ask_states()
+        if wrong and (self.news_at != news_at or began - news_at < PATIENCE_S):
+            return False
+        self.wrongly_shown += [f"{when}: {text}" for text in wrong]
+        self.audited.update(task.waits_for or task.state for task in tasks)
+        return True
 
     def _turn(self) -> list[Failure] | None:
         """Returns the failures if all has come to rest."""

@@ -75,6 +75,10 @@ class Witness:
         rests = self.path.read_bytes().split(start)[1:]
         return [json.loads(start + rest[: rest.index(b"\n")]) for rest in rests if b"\n" in rest]
 
+    def wait_for(self, what: str) -> None:
+        while not self.find(what, "", 0):
+            time.sleep(0.2)
+
     def submitted(self, job: str, by: str, handles: Iterable[Handle[Any]]) -> list[Handle[Any]]:
         found = list(handles)
         self.write("submit", job, 0, by=by, ids=[handle.id for handle in found])

@@ -1,4 +1,5 @@
-"""Applications that are drawn from seeds do on real nodes what the docs promise, and nothing waits unseen."""
+"""Applications that are drawn from seeds do on real nodes what the docs promise, nothing waits unseen, and
+all counts and lists are true."""
 
 from __future__ import annotations
 
@@ -6,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.applications.counts import STATES
 from tests.applications.plan import WORLDS
 from tests.applications.stage import ROUND_S_MAX, play
 from tests.support.postgres import running_postgres
@@ -13,13 +15,22 @@ from tests.support.postgres import running_postgres
 
 @pytest.mark.slow
 @pytest.mark.timeout(ROUND_S_MAX + 120)
-@pytest.mark.parametrize(("world", "seeds"), [("kills", range(80, 140)), ("no-outbox", range(40))])
+@pytest.mark.parametrize(
+    ("world", "seeds", "searches"),
+    [
+        ("kills", range(80, 140), 0),
+        ("no-outbox", range(40), 0),
+        pytest.param("calm", range(40), 50, marks=pytest.mark.nightly),
+    ],
+)
 def test_drawn_applications_have_the_effects_that_the_model_expects(
-    world: str, seeds: range, tmp_path: Path
+    world: str, seeds: range, searches: int, tmp_path: Path
 ) -> None:
     with running_postgres() as port:
-        outcome = play(seeds, WORLDS[world], tmp_path / "cluster", port)
+        outcome = play(seeds, WORLDS[world], tmp_path / "cluster", port, searches)
 
     assert not outcome.failures, "\n".join(map(str, outcome.failures))
+    assert not outcome.wrongly_shown, "\n".join(outcome.wrongly_shown)
+    assert not searches or outcome.audited.keys() >= {*STATES, "queue", "tasks"}
     assert outcome.effects > len(seeds)
     assert (outcome.node_faults > 0, outcome.crashes > 0) == (WORLDS[world].kills,) * 2

@@ -1,0 +1,74 @@
+"""Compares all that a cluster shows with the audit: in the API, on the command line, and in the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from random import Random
+
+from tests.applications import windows
+from tests.applications.audit import Audited
+from tests.applications.cluster import Cluster
+from tests.applications.counts import wrong_counts, wrong_metrics
+from tests.applications.lists import Lists, all_searches
+
+SIMPLEST = 27
+"""The searches of each state without a filter, by queue and by handler. The API is always asked these."""
+COMPLAINTS_MAX = 30
+
+
+def wrongly_shown(
+    cluster: Cluster, tasks: Sequence[Audited], paused: set[str], handlers: set[str], searches: int, seed: int
+) -> list[str]:
+    """``searches``: how many of all searches the API is asked. The other two windows get a tenth of that."""
+    found: list[str] = []
+    with ExitStack() as stack:
+        for complaint in _complaints(cluster, tasks, paused, handlers, searches, Random(seed), stack):
+            found.append(complaint)
+            if len(found) == COMPLAINTS_MAX:
+                break
+    return found
+
+
+def _complaints(
+    cluster: Cluster,
+    tasks: Sequence[Audited],
+    paused: set[str],
+    handlers: set[str],
+    searches: int,
+    random: Random,
+    stack: ExitStack,
+) -> Iterator[str]:
+    yield from wrong_metrics(
+        [cluster.request("GET", "/v1/snapshot", node=node) for node in cluster.names], tasks
+    )
+    every = all_searches()
+    chosen = every[:SIMPLEST] + random.sample(every[SIMPLEST:], min(searches, len(every)) - SIMPLEST)
+    for name, ask, some in (
+        ("API", windows.api(cluster), chosen),
+        ("command line", windows.command_line(cluster), random.sample(chosen, len(chosen) // 10)),
+        ("console", stack.enter_context(windows.console(cluster)), random.sample(chosen, len(chosen) // 10)),
+    ):
+        yield from (f"{name}, {text}" for text in wrong_counts(ask, tasks, paused, handlers))
+        lists = Lists(ask, tasks, random, cluster.is_indexed)
+        yield from (f"{name}, {text}" for search in some for text in lists.wrong(*search))
+    yield from _of_single_tasks(cluster, tasks)
+
+
+def _of_single_tasks(cluster: Cluster, tasks: Sequence[Audited]) -> Iterator[str]:
+    """Opens one task of each kind."""
+    for task in {
+        (each.state, each.waits_for, each.handler.startswith("drawn.extra")): each for each in tasks
+    }.values():
+        shown = cluster.request("GET", f"/v1/tasks/{task.id}")
+        if shown["state"] != task.state:
+            yield f"{task} is shown as {shown['state']}"
+        if task.handler == "drawn.extra_rated" and task.state == "waiting":
+            limits = [(limit["scope"], limit["full"]) for limit in shown["limits"]]
+            if limits != [("handler drawn.extra_rated", True)] or not shown["waited_ms"]:
+                yield f"{task} is shown with the limits {limits}, and has waited {shown['waited_ms']} ms"
+        if task.state == "running" and task.handler == "drawn.extra_runs":
+            attempts = cluster.request("GET", f"/v1/tasks/{task.id}/logs")["attempts"]
+            lines = [line["text"] for attempt in attempts for line in attempt["lines"]]
+            if not (shown["running"] or {}).get("claimed") or "it has begun" not in lines:
+                yield f"{task} is shown with the attempt {shown['running']}, and the output {lines}"
