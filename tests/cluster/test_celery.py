@@ -113,7 +113,7 @@ def test_a_worker_sends_its_signals_and_only_one_is_ready(shop: Shop):
 
 
 def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop):
-    first = shop.fail.s(name="broken", child=True).on_error(shop.held.si(name="errback"))
+    first = shop.fail.s(name="broken", child=True).on_error(shop.errback.si("errback"))
     result = (first | shop.held.s(name="next")).delay()
     with pytest.raises(KeyError, match="broken"):
         result.get(WAIT_S)
@@ -237,7 +237,7 @@ def test_a_retry_and_an_errback_are_sent_once_if_the_worker_dies_at_the_end(shop
     shop.set("trap ended failing")
     assert shop.flaky.delay(name="dying").get(WAIT_S) == 2
     failed = shop.fail.apply_async(
-        kwargs={"name": "failing"}, link_error=shop.held.si(name="failing-errback")
+        kwargs={"name": "failing"}, link_error=shop.errback.si("failing-errback")
     )
     task_of(shop, failed, "dead")
     eventually("the errback runs", lambda: shop.effects("failing-errback"))
@@ -310,15 +310,15 @@ def test_threads_run_pickled_tasks_if_the_application_asks_for_both(tmp_path: Pa
         assert shop.describe.apply_async([{1}], serializer="pickle").get(WAIT_S) == "{1}"
         result = shop.wait.delay("thread")
         eventually("it runs", lambda: shop.effects("thread"))
+        assert shop.effects("signal").count("worker_process_init") == 1
         result.revoke(terminate=True)
         with pytest.raises(TaskRevokedError):
             result.get(WAIT_S)
-        assert shop.effects("signal").count("worker_process_init") == 1
 
 
 @pytest.mark.nightly
 def test_a_task_that_always_crashes_fails_and_calls_its_errback(shop: Shop):
-    result = shop.crash.apply_async(link_error=shop.held.si(name="crash-errback"))
+    result = shop.crash.apply_async(link_error=shop.errback.si("crash-errback"))
     with pytest.raises(WorkerLostError):
         result.get(120)
     eventually("the errback runs", lambda: shop.effects("crash-errback"))

@@ -69,6 +69,11 @@ def celery_of(home: Path) -> Celery:
     task(name="odd name/ü", rate_limit="100/s")(step)
 
     @task()
+    def errback(name: str) -> None:
+        """With only one parameter, Celery sends an errback as a task. Otherwise it calls it."""
+        write(home, f"{name} []")
+
+    @task()
     def echo(value: Any) -> Any:
         return value
 
