@@ -36,9 +36,11 @@ def on_doubt_of(runner: TaskRunner) -> Any:
         return CeleryCheck(runner, lambda *_: True)
     if isinstance(given, CheckStrategy):
         runner.recording = given.recording
-        return CeleryCheck(
+        check = CeleryCheck(
             runner, lambda running, args, kwargs: given.took_effect(running, _by_name(task, args, kwargs))
         )
+        check.verify = getattr(given, "verify", None)
+        return check
     if callable(given):
         return CeleryCheck(runner, lambda _, args, kwargs: given(*args, **kwargs))
     return given
@@ -50,6 +52,8 @@ class CeleryCheck:
     def __init__(self, runner: TaskRunner, ask: Callable[[CurrentTask, Any, Any], Any]) -> None:
         self._runner = runner
         self._ask = ask
+        self.verify: Callable[[Any], None] | None = None
+        """As in the user's strategy: it refuses a set-up that cannot work, when the application is loaded."""
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()  # the runner records only the task's code, and not the result backend's writes

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import math
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import chord
+from celery import Celery, chord
 from celery.exceptions import NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import ContentDisallowed
 
 from oncekeeper import TaskInfo
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
-from tests.support.celery_tasks import HOME, Shop, running_shop
+from tests.support.celery_tasks import HOME, Shop, running_shop, survives_kills_and_revokes
+from tests.support.postgres import running_postgres
+from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
 
 
@@ -236,9 +240,7 @@ def test_a_retry_and_an_errback_are_sent_once_if_the_worker_dies_at_the_end(shop
     shop.set("trap ended dying")
     shop.set("trap ended failing")
     assert shop.flaky.delay(name="dying").get(WAIT_S) == 2
-    failed = shop.fail.apply_async(
-        kwargs={"name": "failing"}, link_error=shop.errback.si("failing-errback")
-    )
+    failed = shop.fail.apply_async(kwargs={"name": "failing"}, link_error=shop.errback.si("failing-errback"))
     task_of(shop, failed, "dead")
     eventually("the errback runs", lambda: shop.effects("failing-errback"))
     assert (shop.effects("dying"), len(shop.effects("failing"))) == (["0", "0", "1", "2"], 2)
@@ -323,3 +325,45 @@ def test_a_task_that_always_crashes_fails_and_calls_its_errback(shop: Shop):
         result.get(120)
     eventually("the errback runs", lambda: shop.effects("crash-errback"))
     assert (len(shop.effects("crash")), shop.effects("crash-errback")) == (4, ["[]"])
+
+
+@pytest.mark.nightly
+def test_a_program_with_addresses_and_a_submitters_token_sends_revokes_and_pings(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+):
+    variables = shop.command("cluster", "env")
+    addresses = variables.pop("ONCEKEEPER_CLUSTER").replace("https://", "")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with Celery(
+        broker=f"oncekeeper://{addresses}", backend=shop.app.conf.result_backend, set_as_current=False
+    ) as app:
+        assert app.send_task("echo", ["far"]).get(WAIT_S) == "far"
+        (later := app.send_task("echo", ["never"], countdown=3600)).revoke()
+        with pytest.raises(TaskRevokedError):
+            later.get(WAIT_S)
+        assert app.control.inspect().ping() == {"celery@oncekeeper": {"ok": "pong"}}
+
+
+@pytest.mark.nightly
+def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(tmp_path: Path):
+    with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE bookings (name)")
+        settings = {"result_backend": f"file://{tmp_path}", "shop_database": f"sqlite:///{tmp_path}/shop.db"}
+        with running_shop(tmp_path, **settings) as shop:
+            shop.set("trap before a")
+            shop.set("trap after b")
+            steps = [shop.book.s(name=name) for name in "abc"]
+            assert (steps[0] | steps[1] | steps[2] | shop.held.s(name="end")).delay().get(WAIT_S) == "end"
+            shop.command("wait", "--idle", "--timeout", "60")
+        assert database.execute("SELECT name FROM bookings").fetchall() == [("a",), ("b",), ("c",)]
+        assert shop.effects("end") == ["[None]"]
+
+
+@pytest.mark.nightly
+def test_tasks_survive_kills_with_the_log_in_postgresql(tmp_path: Path):
+    with (
+        running_postgres() as port,
+        running_shop(tmp_path, {"log": log_url(port)}, result_backend=f"file://{tmp_path}") as shop,
+    ):
+        survives_kills_and_revokes(shop)

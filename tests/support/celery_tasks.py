@@ -1,4 +1,4 @@
-"""A Celery application that knows nothing of Oncekeeper, and a node that runs it. Each task writes its effect into
+"""A Celery application and a node that runs it. Each task writes its effect into
 a file, where the tests count it."""
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, Task, signals
+from celery import Celery, Task, chord, signals
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
@@ -128,6 +128,20 @@ def celery_of(home: Path) -> Celery:
                     raise
         return "gone"
 
+    if url := app.conf.get("shop_database"):
+        from sqlalchemy import create_engine, text
+
+        from oncekeeper import checks
+
+        engine = create_engine(url)
+
+        @task(on_doubt=checks.sql(engine))
+        def book(*_: Any, name: str) -> None:
+            with engine.begin() as transaction:
+                transaction.execute(text("INSERT INTO bookings VALUES (:name)"), {"name": name})
+                die_once(home, f"before {name}")
+            die_once(home, f"after {name}")
+
     class Base(Task):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             return ["base", super().__call__(*args, **kwargs)]
@@ -194,7 +208,7 @@ class Shop:
 
 
 @contextmanager
-def running_shop(home: Path, **settings: Any) -> Iterator[Shop]:
+def running_shop(home: Path, log: dict[str, Any] | None = None, **settings: Any) -> Iterator[Shop]:
     from unittest.mock import patch
 
     from oncekeeper.node.cluster.directory import create
@@ -203,7 +217,14 @@ def running_shop(home: Path, **settings: Any) -> Iterator[Shop]:
     (home / "effects").touch()
     (home / "settings.json").write_text(json.dumps({"broker_url": f"oncekeeper://{data}", **settings}))
     root = Path(__file__).resolve().parents[2]
-    create(data, nodes=1, app=f"{__name__}:app", app_dir=root, settings={"session_timeout_ms": 20_000})
+    create(
+        data,
+        log_settings=log,
+        nodes=1,
+        app=f"{__name__}:app",
+        app_dir=root,
+        settings={"session_timeout_ms": 20_000},
+    )
     shop = Shop(home)
     with patch.dict(os.environ, {HOME: str(home)}):
         shop.command("cluster", "up", "--detach")
@@ -212,6 +233,26 @@ def running_shop(home: Path, **settings: Any) -> Iterator[Shop]:
     finally:
         shop.command("cluster", "down", "--timeout", "5")
         shop.app.close()
+
+
+def survives_kills_and_revokes(shop: Shop) -> None:
+    """What must hold on every log."""
+    from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+
+    for trap in ("ended first", "ended member", "ended failing"):
+        shop.set(f"trap {trap}")
+    result = (
+        shop.late.s(name="first") | chord([shop.late.si(name="member")], shop.held.s(name="last"))
+    ).delay()
+    assert result.get(WAIT_S) == "last"
+    shop.fail.apply_async(kwargs={"name": "failing"}, link_error=shop.errback.si("errback"))
+    waiting = shop.wait.delay("revoked")
+    eventually("both run", lambda: shop.effects("errback") and shop.effects("revoked"))
+    waiting.revoke(terminate=True)
+    eventually("it is revoked", lambda: waiting.state == "REVOKED")
+    shop.command("wait", "--idle", "--timeout", "60")
+    counts = {name: len(shop.effects(name)) for name in ("first", "member", "last", "failing", "errback")}
+    assert counts == {"first": 2, "member": 2, "last": 1, "failing": 2, "errback": 1}
 
 
 if HOME in os.environ:
