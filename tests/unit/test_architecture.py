@@ -132,25 +132,43 @@ def test_what_is_allowed_is_no_violation(tmp_path):
     assert violations(tmp_path) == []
 
 
-@pytest.mark.parametrize("adapter", ["celery"])
+STILL_PRIVATE = {
+    "celery": set(),
+    "django": {
+        "oncekeeper.cli.api directory_of",
+        "oncekeeper.cli.output CliError",
+        "oncekeeper.cli.preparing prepare",
+        "oncekeeper.cli.program run",
+        "oncekeeper.declarations.includes import_included",
+        "oncekeeper.handlers Answer",
+        "oncekeeper.handlers Handler",
+        "oncekeeper.handlers TaskOptions",
+        "oncekeeper.node.cluster.directory exists",
+        "oncekeeper.task_info UNGUESSABLE",
+    },
+}
+"""The private names that each adapter imports. Add none: what an adapter lacks becomes public."""
+
+
+def is_public(module: str, name: str) -> bool:
+    """A public name may also be imported from the module that defines it."""
+    homes = MODULES | {"oncekeeper.databases": None}  # what adapters for databases build on
+    home = module if module in homes else "oncekeeper"
+    if name not in (homes[home] or import_module(home).__all__):
+        return not name and module in homes
+    return getattr(import_module(home), name) is getattr(import_module(module), name)
+
+
+@pytest.mark.parametrize("adapter", STILL_PRIVATE)
 def test_an_adapter_imports_only_public_names(adapter: str):
-    private = []
+    imported: set[tuple[str, str]] = set()
     for path in (ROOT / "oncekeeper" / adapter).rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Import):
-                imported = [(each.name, "") for each in node.names]
+                imported |= {(each.name, "") for each in node.names}
             elif isinstance(node, ast.ImportFrom):
-                imported = [
-                    ("oncekeeper.?" if node.level else node.module or "", each.name) for each in node.names
-                ]
-            else:
-                continue
-            for module, name in imported:
-                if module.partition(".")[0] != "oncekeeper" or f"{module}.".startswith(
-                    f"oncekeeper.{adapter}."
-                ):
-                    continue
-                public = module in MODULES and ["", *(MODULES[module] or import_module(module).__all__)]
-                if name not in (public or ()):
-                    private.append(f"{path.relative_to(ROOT)}: {module} {name}")
-    assert private == []
+                assert not node.level, f"{path} has a relative import"
+                imported |= {(node.module or "", each.name) for each in node.names}
+    ours = {each for each in imported if each[0].partition(".")[0] == "oncekeeper"}
+    others = {each for each in ours if each[0].split(".")[1:2] != [adapter]}
+    assert {" ".join(each) for each in others if not is_public(*each)} <= STILL_PRIVATE[adapter]
