@@ -17,7 +17,9 @@ import psycopg
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.docs import examples
 from tests.support.postgres import running_server
+from tests.support.procedures import commands_of
 from tests.support.real_cluster import RealCluster
 
 PROJECT = Path(__file__).parents[1] / "support/celery_site"
@@ -95,6 +97,61 @@ def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site:
         "expired is enabled": False,
         "cleanup": True,
     }
+
+
+MODELS = """
+from django.db import models
+
+
+class Receipt(models.Model):
+    order_id = models.IntegerField()
+"""
+DIES_AFTER_ITS_EFFECT = """
+import os
+from django.db.models.signals import post_save
+from mysite.models import Receipt
+
+post_save.connect(lambda **_: os._exit(1), sender=Receipt, weak=False)
+"""
+CHARGE = """
+import django
+
+django.setup()
+from mysite.tasks import add, charge
+
+print((charge.si(7) | add.si(1, 2)).delay().get(timeout=60))
+"""
+
+
+@pytest.mark.nightly
+def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_path: Path) -> None:
+    setting, task, _own_api = examples("start/from-celery.md", "python")
+    (commands,) = examples("start/from-celery.md", "console")
+    _install, up, schedules = commands_of(commands)
+    project = Path(shutil.copytree(PROJECT, tmp_path / "mysite"))
+    before = (project / "settings.py").read_text().replace("oncekeeper://", "amqp://")
+    (project / "settings.py").write_text(before + setting)
+    (project / "models.py").write_text(MODELS)
+    (project / "tasks.py").write_text((project / "tasks.py").read_text() + DIES_AFTER_ITS_EFFECT + task)
+    with running_server() as server:
+        env = {name: value for name, value in os.environ.items() if not name.startswith("ONCEKEEPER_")}
+        env |= {"SITE_PORT": str(server.port), "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+
+        def python(*words: str) -> str:
+            command = [sys.executable, *words]
+            ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+            assert ran.returncode == 0, ran.stderr
+            return ran.stdout.strip()
+
+        python("-m", "mysite.steps", "migrate")
+        python("-m", *up.split())
+        try:
+            eventually("the schedule is listed", lambda: "celery.beat:look" in python("-m", *schedules.split()))
+            assert python("-c", CHARGE) == "3"
+            with psycopg.connect(host="127.0.0.1", port=server.port, user="postgres") as connection:
+                assert connection.execute("SELECT order_id FROM mysite_receipt").fetchall() == [(7,)]
+        finally:
+            python("-m", "oncekeeper", "cluster", "down", "--timeout", "5")
 
 
 @pytest.mark.nightly

@@ -27,7 +27,7 @@ def notes(text):
 
 
 def migrate():
-    call_command("migrate", verbosity=0)
+    call_command("migrate", verbosity=0, run_syncdb=True)
     query("CREATE TABLE notes (text text, task text)")
 
 

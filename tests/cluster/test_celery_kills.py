@@ -1,0 +1,28 @@
+"""1,000 chains with a chord in them, while processes and nodes are killed. The effects are counted in a file.
+
+`examples/compare/compare.py --only canvas` prints the figures, beside those of Celery's own worker."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+COMPARE = Path(__file__).parents[2] / "examples/compare/compare.py"
+
+
+@pytest.mark.nightly
+def test_no_order_is_lost_or_stuck_and_only_acks_late_repeats_an_effect(tmp_path: Path) -> None:
+    redis = subprocess.run([COMPARE.parents[2] / "tools/get-redis"], stdout=subprocess.PIPE, text=True, check=True)
+    words = ["--only", "canvas", "--system", "oncekeeper-celery", "--rounds", "1", "--redis", redis.stdout.strip()]
+    subprocess.run([sys.executable, COMPARE, *words, "--dir", tmp_path, "--json", tmp_path / "found"], check=True)
+    (found,) = json.loads((tmp_path / "found").read_text())["others"].values()
+    plain, checked, late = (rounds[0] for rounds in found.values())
+    well = {"orders unfinished": 0, "steps twice": 0, "callbacks twice": 0, "tasks stuck or dead": 0}
+    assert plain.pop("asked a person") > 0  # the kills have hit tasks
+    assert plain == well
+    assert checked == {**well, "asked a person": 0}
+    assert [late["orders unfinished"], late["tasks stuck or dead"], late["asked a person"]] == [0, 0, 0]
