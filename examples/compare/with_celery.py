@@ -6,6 +6,7 @@ The same file runs on Oncekeeper's nodes, with CELERY_BROKER_URL=oncekeeper://. 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 
 import tasks
@@ -50,3 +51,5 @@ def submit(name: str, rows: list[tuple[float, ...]]) -> None:
 
 if __name__ == "__main__":
     tasks.submit_all(submit)
+    sys.stdout.flush()
+    os._exit(0)  # otherwise each AsyncResult tries to reach Redis while Python shuts down, and prints an error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -164,7 +165,7 @@ def canvas(run: Run, count: int = 1_000, kills: int = 15) -> dict[str, float]:
     doubts, open_tasks = _rule_until_idle(run) if run.is_ours else (0, 0)
     if not run.is_ours:
         run.submit("slow", 3 * REDELIVER_S, 1, 0)  # see ``killed``
-        run.until_each(STEPS * count)
+        run.until(sys.maxsize, 5)
     found = Counter(number for number, _, _ in run.effects())
     twice = [number for number, each in found.items() if each > 1]
     return {

@@ -76,6 +76,9 @@ class CeleryWorker:
         conf = self.app.conf
         told = {"loglevel": logging.INFO, "logfile": None, "colorize": False, "sender": None}
         if not signals.setup_logging.send(format=conf.worker_log_format, **told):
+            if trace.logger.level == logging.NOTSET:
+                # Celery's default level, too. The node has the history of tasks, and results may be secret.
+                trace.logger.setLevel(logging.WARNING)
             signals.after_setup_logger.send(logger=logging.getLogger(), format=conf.worker_log_format, **told)
             logger = logging.getLogger("celery.task")
             signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **told)

@@ -160,7 +160,7 @@ def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> No
         site.step("wrong_row")
         eventually("the other row goes on", lambda: site.notes("right").total() >= 5)
         (dead,) = site.cluster.client.tasks("dead")
-        assert "periodic task 'wrong'" in json.dumps(site.cluster.client.why(dead["id"]))
+        assert "periodic task 'wrong'" in json.dumps(site.cluster.client.handle(dead["id"]).why())
 
 
 @pytest.mark.nightly
