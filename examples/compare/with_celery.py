@@ -52,4 +52,6 @@ def submit(name: str, rows: list[tuple[float, ...]]) -> None:
 if __name__ == "__main__":
     tasks.submit_all(submit)
     sys.stdout.flush()
-    os._exit(0)  # otherwise each AsyncResult tries to reach Redis while Python shuts down, and prints an error
+    os._exit(
+        0
+    )  # otherwise each AsyncResult tries to reach Redis while Python shuts down, and prints an error

@@ -146,7 +146,9 @@ def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_pat
         python("-m", "mysite.steps", "migrate")
         python("-m", *up.split())
         try:
-            eventually("the schedule is listed", lambda: "celery.beat:look" in python("-m", *schedules.split()))
+            eventually(
+                "the schedule is listed", lambda: "celery.beat:look" in python("-m", *schedules.split())
+            )
             assert python("-c", CHARGE) == "3"
             with psycopg.connect(host="127.0.0.1", port=server.port, user="postgres") as connection:
                 assert connection.execute("SELECT order_id FROM mysite_receipt").fetchall() == [(7,)]

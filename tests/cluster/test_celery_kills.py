@@ -16,9 +16,22 @@ COMPARE = Path(__file__).parents[2] / "examples/compare/compare.py"
 
 @pytest.mark.nightly
 def test_no_order_is_lost_or_stuck_and_only_acks_late_repeats_an_effect(tmp_path: Path) -> None:
-    redis = subprocess.run([COMPARE.parents[2] / "tools/get-redis"], stdout=subprocess.PIPE, text=True, check=True)
-    words = ["--only", "canvas", "--system", "oncekeeper-celery", "--rounds", "1", "--redis", redis.stdout.strip()]
-    subprocess.run([sys.executable, COMPARE, *words, "--dir", tmp_path, "--json", tmp_path / "found"], check=True)
+    redis = subprocess.run(
+        [COMPARE.parents[2] / "tools/get-redis"], stdout=subprocess.PIPE, text=True, check=True
+    )
+    words = [
+        "--only",
+        "canvas",
+        "--system",
+        "oncekeeper-celery",
+        "--rounds",
+        "1",
+        "--redis",
+        redis.stdout.strip(),
+    ]
+    subprocess.run(
+        [sys.executable, COMPARE, *words, "--dir", tmp_path, "--json", tmp_path / "found"], check=True
+    )
     (found,) = json.loads((tmp_path / "found").read_text())["others"].values()
     plain, checked, late = (rounds[0] for rounds in found.values())
     well = {"orders unfinished": 0, "steps twice": 0, "callbacks twice": 0, "tasks stuck or dead": 0}

@@ -23,7 +23,10 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "start/django.md": {"cluster/test_django_page.py": 7},
     "start/fastapi.md": {COMMANDS: 2, "cluster/test_example_shop.py": 3},
     "start/flask.md": {"cluster/test_flask_page.py": 3},
-    "start/from-celery.md": {"cluster/test_celery_django.py": 3, "unit/oncekeeper/test_coming_from_celery.py": 1},
+    "start/from-celery.md": {
+        "cluster/test_celery_django.py": 3,
+        "unit/oncekeeper/test_coming_from_celery.py": 1,
+    },
     "start/tutorial.md": {COMMANDS: 15},
     "guides/checks.md": {GUIDES: 4},
     "guides/delays.md": {GUIDES: 2, COMMANDS: 1},

@@ -8,7 +8,9 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from tests.support.docs import examples
 
 
-def test_a_double_click_makes_one_invoice_after_the_delay_and_a_retry(oncekeeper_cluster: InMemoryCluster) -> None:
+def test_a_double_click_makes_one_invoice_after_the_delay_and_a_retry(
+    oncekeeper_cluster: InMemoryCluster,
+) -> None:
     shop: dict[str, Any] = {"__name__": __name__}
     exec(examples("start/from-celery.md", "python")[-1], shop)
     oncekeeper_cluster.use(shop["app"])
