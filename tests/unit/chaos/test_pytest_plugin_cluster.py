@@ -249,7 +249,7 @@ def test_what_asks_a_person_waits_for_one(cluster: InMemoryCluster) -> None:
     done, again = cluster.submit(hand_over, 1), cluster.submit(hand_over, 2)
     cluster.run_until_idle()
     assert set(cluster.suspects()) == {done.id, again.id}
-    with pytest.raises(ResultTimeout, match="held for a person"):
+    with pytest.raises(ResultTimeout, match="a person has to decide"):
         done.result()
     cluster.rule(done, executed=True, reason="it is in the books")
     effects[2] = 0
