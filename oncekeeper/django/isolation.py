@@ -9,6 +9,7 @@ import os
 import sys
 from typing import Any
 
+from django.apps import apps
 from django.db import connections
 
 from oncekeeper.errors import NoCluster, SubmitFailed
@@ -30,7 +31,11 @@ def is_testing() -> bool:
     return (
         hasattr(state, "saved_data")
         or ("PYTEST_VERSION" in os.environ and "_pytest.config" in sys.modules)
-        or ("django.core.management" in sys.modules and sys.argv[1:2] == ["test"])
+        # Django loads its command only after it has started. Other programs may have such an argument, too.
+        or (
+            sys.argv[1:2] == ["test"]
+            and (not apps.ready or "django.core.management.commands.test" in sys.modules)
+        )
         or main == "unittest.__main__"
     )
 

@@ -221,6 +221,15 @@ def test_too_many_threads_for_the_server_are_reported(tmp_path: Path, port: int)
     assert "3 nodes may open 102 of the 100 connections" in project.manage(*check, expect=1)
 
 
+@NIGHTLY
+def test_a_program_whose_first_argument_is_test_is_no_test(tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path)
+    project.manage("migrate")
+    program = "import django, sys; django.setup()\nfrom shop.tasks import notify; notify.submit(sys.argv[1])"
+    project.python("-c", program, "test", DJANGO_SETTINGS_MODULE="mysite.settings")
+    assert project.query("SELECT body FROM oncekeeper_outbox") == [('{"text":"test"}',)]
+
+
 def test_dev_does_not_take_the_tasks_of_what_may_be_production(tmp_path: Path) -> None:
     project = DjangoProject.of_site(tmp_path)
     assert "DEBUG is False" in project.manage("oncekeeper", "dev", expect=1)
