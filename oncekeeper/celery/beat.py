@@ -22,8 +22,9 @@ from celery.beat import ScheduleEntry, Scheduler
 from celery.schedules import crontab, schedule
 from tzlocal import get_localzone_name
 
-from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, every
+from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task, every
 from oncekeeper.celery.names import OWN_QUEUE, fit
+from oncekeeper.celery.sends import Sends
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -90,14 +91,18 @@ def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry) -> None:
         if _is_past_deadline(celery, entry.schedule):
             _log.warning("%s is not sent: it is later than beat_cron_starting_deadline allows", entry.name)
         else:
-            send(celery, entry)
+            send(celery, app, entry)
 
     app.task(name=f"beat:{fit(str(entry.name))}", schedule=when, tz=zone, **OPTIONS)(send_entry)
 
 
-def send(celery: Celery, entry: ScheduleEntry) -> None:
+def send(celery: Celery, app: App, entry: ScheduleEntry) -> None:
     """Sends the entry's task with beat's own code, which also evaluates lazy arguments and sets a header."""
-    Scheduler(celery, lazy=True).apply_async(entry, advance=False)
+    # Sends gives it a key that another attempt gives it again. On Kafka nothing else would keep it from running
+    # twice.
+    with Sends(app.client, current_task().id_text, None, False) as sends, sends.holding():
+        Scheduler(celery, lazy=True).apply_async(entry, advance=False)
+        sends.store()
 
 
 def _is_past_deadline(celery: Celery, when: object) -> bool:

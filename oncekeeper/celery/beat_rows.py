@@ -50,7 +50,7 @@ class BeatRows:
     def __init__(self, celery: Celery, app: App) -> None:
         from django_celery_beat import models, schedulers  # not at the top: Django must be set up first
 
-        self._celery = celery
+        self._celery, self._app = celery, app
         self._rows, self._changes = models.PeriodicTask.objects, models.PeriodicTasks
         self._entry = schedulers.ModelEntry
         self._look_s = max(1, celery.conf.beat_max_loop_interval or LOOK_S)
@@ -87,7 +87,7 @@ class BeatRows:
     def send(self, name: str, task: str, args: str, kwargs: str, options: str) -> None:
         """Sends the task of a row. The last three arguments are JSON as kombu writes it, which keeps times."""
         fields = {"args": loads(args), "kwargs": loads(kwargs), "options": loads(options)}
-        send(self._celery, ScheduleEntry(name, task, app=self._celery, **fields))
+        send(self._celery, self._app, ScheduleEntry(name, task, app=self._celery, **fields))
 
     def look(self, row: int | None = None) -> None:
         """Fires the rows that are due, or only the one with this primary key."""

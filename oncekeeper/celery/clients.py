@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TypeVar
 from urllib.parse import unquote
 
-from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
+from oncekeeper import App, Client, ClusterUnreachable, NoCluster, SubmitFailed, UnknownSubmit, current_task
 
 T = TypeVar("T")
 
@@ -43,6 +43,8 @@ def persistently(act: Callable[[], T]) -> T:
 def cluster_of(url: str) -> str | None:
     """Returns what ``Client`` takes: a directory, addresses, or None for the variable ONCEKEEPER_CLUSTER."""
     rest = url.removeprefix(SCHEME)
+    if "@" in rest.partition("/")[0]:  # do not show it
+        raise NoCluster("broker_url takes no user and no password: put the token into ONCEKEEPER_TOKEN")
     if _ADDRESSES.fullmatch(rest):
         return ",".join(f"https://{address}" for address in rest.rstrip("/").split(","))
     return unquote(rest) if rest.strip("/") else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from celery import signals
@@ -38,7 +39,7 @@ class CeleryTransport(base.Transport):
             raise TimeoutError
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        return uri
+        return uri if include_password else re.sub("//[^/]*@", f"//{mask}@", uri, count=1)
 
 
 @signals.worker_init.connect

@@ -120,11 +120,15 @@ def test_each_time_sends_the_task_with_its_arguments_and_options(oncekeeper_clus
 
 
 @pytest.mark.parametrize(("hours_late", "count"), [(0, 1), (5, 0)])
-def test_a_crontab_that_is_later_than_the_deadline_is_left_out(hours_late: int, count: int) -> None:
+def test_a_crontab_that_is_later_than_the_deadline_is_left_out(
+    hours_late: int, count: int, oncekeeper_cluster: InMemoryCluster
+) -> None:
     at, sent = datetime.now(UTC) - timedelta(hours=hours_late), []
     celery = celery_with(
         beat_schedule=entries(a=crontab(at.minute, at.hour)), beat_cron_starting_deadline=3600
     )
     celery.send_task = lambda name, *_, **__: sent.append(name)
-    declared(celery).handlers["celery.beat:a"].function()
+    oncekeeper_cluster.use(app := declared(celery))
+    app.client.submit("celery.beat:a", {}, queue=beat.OPTIONS["queue"])
+    oncekeeper_cluster.run()
     assert sent == ["shop.report"] * count

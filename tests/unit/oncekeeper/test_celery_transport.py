@@ -15,12 +15,13 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
-from oncekeeper import Client, UnknownSubmit
-from oncekeeper.celery import bindings
+from oncekeeper import App, Client, CurrentTask, NoCluster, UnknownSubmit
+from oncekeeper.celery import beat, bindings
 from oncekeeper.celery.clients import client_of, cluster_of
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit
 from oncekeeper.cli.preparing import open_log
+from oncekeeper.handlers import Running
 from oncekeeper.message.envelope import NAME, TaskBatch
 from oncekeeper.node.cluster.directory import create
 
@@ -151,3 +152,24 @@ def test_a_revoke_is_stored_without_a_node(app: Celery):
     client, now = client_of(app.conf.broker_url), datetime.now(UTC)
     found = [client.has_key(f"revoke/{each}", queue="celery.oncekeeper", since=now) for each in "abc"]
     assert found == [True, True, False]
+
+
+@pytest.mark.parametrize("url", ["oncekeeper://ann:hidden@host:5672//", "oncekeeper://:hidden@host"])
+def test_a_password_in_the_url_is_refused_and_not_shown(url: str):
+    with Celery(broker=url, set_as_current=False) as app, pytest.raises(NoCluster) as raised:
+        app.send_task("add")
+    assert "hidden" not in f"{raised.value} {app.connection().as_uri()}"
+    assert "ONCEKEEPER_TOKEN" in str(raised.value)
+
+
+def test_a_periodic_task_is_stored_once_if_its_sender_runs_again(app: Celery):
+    """On Kafka no mark keeps the sender from running again, so only the key can."""
+    app.conf.beat_schedule = {"a": {"task": "report", "schedule": 10}}
+    ours = App("celery")
+    ours.use(client_of(app.conf.broker_url))
+    beat.declare(app, ours)
+    handler = ours.handlers["celery.beat:a"]
+    for task_id, attempt in ((7, 1), (7, 2), (8, 1)):
+        with Running(CurrentTask(task_id, handler.name, attempt), None):
+            handler.function()
+    assert len({batch.keys for batch in stored(app)}) == 2
