@@ -572,7 +572,7 @@ class App:
     def on_cancelled(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
         """Like ``on_dead``, for each task that a person or a program has cancelled; not for tasks that expire.
 
-        The handler "on_cancelled" also gets a task if the cancel came too late. It then does not call ``function``.
+        Its handler also gets a task if the cancel came too late. It then does not call ``function``.
         """
         return self._told(function, ON_CANCELLED)
 

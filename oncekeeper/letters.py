@@ -6,14 +6,19 @@ from typing import Any
 
 import msgspec
 
-ON_DEAD, ON_HELD, ON_CANCELLED = "on_dead", "on_held", "on_cancelled"
+ON_DEAD, ON_HELD = "on_dead", "on_held"
 """The names of the handlers that get the letters, in each application."""
+ON_CANCELLED, ON_RULED = "oncekeeper:on_cancelled", "oncekeeper:on_ruled"
+"""No function has such a name. Programs of earlier releases may have an ordinary task ``on_cancelled``."""
 
 
 class Letter(msgspec.Struct, frozen=True):
     """A task that became a dead letter, that was cancelled, or that may have run and waits for a person.
 
     ``arguments`` is empty if the letter would otherwise be larger than a task's body may be.
+
+    If a person rules that a task in doubt was executed, a handler with the name "oncekeeper:on_ruled" gets a letter
+    after the task's end. It also gets it if the ruling came too late, so it must look how the task has ended.
     """
 
     id: str

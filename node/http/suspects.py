@@ -72,7 +72,9 @@ async def post_rule(node: NodeApi, body: RulingBody) -> RulingsAnswer:
     else:
         fences = _fences_of(body.ids, body.fences)
     by = body.name() if body.name().startswith("human:") else f"human:{body.name()}"
-    outcomes = await rule(node, fences, Verdict[body.verdict.upper()], by, body.reason)
+    outcomes = await rule(
+        node, fences, Verdict[body.verdict.upper()], by, body.reason, handlers=node.handlers
+    )
     words = [RulingRow(id_text(task_id), outcome) for task_id, outcome in outcomes.items()]
     ruled = sum(word.outcome == RULED for word in words)
     if not ruled:

@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
+from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition, store_of
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
@@ -42,10 +43,10 @@ from oncekeeper.node.api import (
     Unavailable,
     fresh,
 )
-from oncekeeper.node.operations.cancel_notices import are_wanted, store_notices
 from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.worker.messages import HandlerInfo
@@ -114,7 +115,7 @@ def outcomes_of(ids: Ids, answer: Answer) -> Iterator[tuple[TaskId, Outcome]]:
             yield next(ordered), span.outcome
 
 
-async def _piecewise(
+async def piecewise(
     node: LedgerAndLog, task_ids: Sequence[TaskId], work: Callable[[TaskLog, Sequence[TaskId]], None]
 ) -> None:
     """Runs ``work`` in the log's thread for some tasks at a time, because the node's own work waits meanwhile."""
@@ -157,10 +158,10 @@ async def cancel_all(
 ) -> Refusals:
     """Does what ``cancel`` does for all tasks, with one command."""
     ids = ids_of(task_ids)
-    if handlers and are_wanted(handlers):
+    if handlers and are_wanted(handlers, ON_CANCELLED):
         unended = [each for each in task_ids if state_of(node.ledger, each) not in _ENDED]
         try:
-            await _piecewise(node, unended, functools.partial(store_notices, handlers, by, wall_ms()))
+            await piecewise(node, unended, functools.partial(tell_of_cancels, handlers, by, wall_ms()))
         except (Unsent, UnknownAppend, LogUnusable) as error:
             raise ApiError(
                 503, f"nothing was cancelled, because on_cancelled cannot be told: {error}"
@@ -197,11 +198,11 @@ async def _drop_delayed(node: LedgerAndLog, cancelled: Sequence[TaskId], timeout
     def drop(log: TaskLog, some: Sequence[TaskId]) -> None:
         store_of(log).drop([place for task_id in some for place in places[task_id]])
 
-    await _piecewise(node, cancelled, find)
+    await piecewise(node, cancelled, find)
     if places:
         # Somebody may have retried a task since the cancel. Its new row is all that is left of it then.
         await node.barrier(timeout_ms)
-        await _piecewise(node, [each for each in places if not _was_freed(node, each)], drop)
+        await piecewise(node, [each for each in places if not _was_freed(node, each)], drop)
 
 
 def _was_freed(node: LedgerAndLog, task_id: TaskId) -> bool:
@@ -316,7 +317,7 @@ async def _revive_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str, t
                 if copy is not None:
                     copies[task_id] = copy
 
-    await _piecewise(node, task_ids, park)
+    await piecewise(node, task_ids, park)
     ids = ids_of([task_id for task_id in task_ids if task_id not in refused])
     if not len(ids):
         return refused

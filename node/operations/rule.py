@@ -14,13 +14,17 @@ from typing import cast
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
-from oncekeeper.log.port import OnceLog, ResultLog, TaskLog
+from oncekeeper.errors import LogUnusable
+from oncekeeper.letters import ON_RULED
+from oncekeeper.log.port import OnceLog, ResultLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
-from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, outcomes_of, propose_all
+from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, outcomes_of, piecewise, propose_all
+from oncekeeper.node.operations.notices import are_wanted, tell_of_rulings
 from oncekeeper.raft.ledger.commands import Outcome, Rule, Verdict
 from oncekeeper.submits.owned_records import mark_of, noted, submitted_at
+from oncekeeper.worker.messages import HandlerInfo
 
 RULED = "ruled"
 LOST_AGAIN = "lost again"
@@ -85,17 +89,30 @@ async def rule(
     now_ms: int = 0,
     gave_up: bool = False,
     failed: bool = False,
+    handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> dict[TaskId, str]:
     """Returns for each task "ruled", or why the ruling was not taken. ``now_ms``: for tests with their own clock.
 
     If a task took effect, what its handler had submitted is stored, too.
 
     ``fences``: for each suspect the fence that the list of suspects showed. ``failed`` and ``gave_up``: as in
-    ``Rule``. Raises ApiError as ``propose_all`` does.
+    ``Rule``. ``handlers``: those of the application, which may want to be told of a person's ruling. Raises
+    ApiError as ``propose_all`` does.
     """
     if verdict is Verdict.EXECUTED:
         # Store the submitted tasks before the ruling. If we crashed after the ruling, nobody would store them.
         await _store_noted(node, fences, timeout_ms, now_ms or wall_ms())
+        if handlers and are_wanted(handlers, ON_RULED):
+            await node.barrier(timeout_ms)
+            open_ones = [task_id for task_id, fence in fences.items() if _is_open(node, task_id, fence)]
+            try:
+                await piecewise(
+                    node, open_ones, partial(tell_of_rulings, handlers, by, now_ms or wall_ms(), fences)
+                )
+            except (Unsent, UnknownAppend, LogUnusable) as error:
+                raise ApiError(
+                    503, f"nothing was ruled, because the application cannot be told: {error}"
+                ) from error
     commands = rulings(fences, verdict, by, reason, gave_up, failed)
     answers = await propose_all(node, commands, "the ruling", timeout_ms)
     outcomes: dict[TaskId, str] = {}

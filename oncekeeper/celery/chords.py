@@ -22,15 +22,11 @@ from celery.result import GroupResult
 
 from oncekeeper.celery.sends import Sends, sends_here
 
-_GUARDED = "_oncekeeper_guards_chords"
 _LOOK_S = 0.2
 
 
 def guard(backend: Any) -> None:
-    """Changes one backend object, once. Celery makes one for each thread."""
-    if getattr(backend, _GUARDED, False):
-        return
-    setattr(backend, _GUARDED, True)
+    """Changes one backend object. Call it only once for each."""
     kinds = {kind.__module__ for kind in type(backend).__mro__}
     count = backend.on_chord_part_return
     if "celery.backends.redis" in kinds:

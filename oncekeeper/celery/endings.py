@@ -58,17 +58,14 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
         if worker.app.backend.get_state(id) in _NOT_STARTED:
             worker.app.backend.mark_as_revoked(id, "revoked")
 
-    @own("on_held")
-    def on_held(letter: Letter) -> None:
-        if letter.handler in runners:
-            after_doubt.options(after=app.handle(letter.id), if_fails="run").submit(letter)
-
-    @own(f"{OWN}after_doubt")
-    def after_doubt(letter: Letter) -> None:
+    @own(f"{OWN}on_ruled")
+    def on_ruled(letter: Letter) -> None:
+        if letter.handler not in runners:
+            return
         if _was_ruled_executed(app, letter.id) and not app.client.has_returned(letter.id):
             runners[letter.handler].finish(arguments_of(letter), letter.id)
 
-    @own("on_cancelled")
+    @own(f"{OWN}on_cancelled")
     def on_cancelled(letter: Letter) -> None:
         if letter.handler in runners and app.handle(letter.id).status() == "cancelled":
             runners[letter.handler].cancel(arguments_of(letter), letter.id)

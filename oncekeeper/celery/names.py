@@ -13,7 +13,7 @@ OWN_QUEUE = "celery.oncekeeper"
 """The queue of these handlers."""
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.:-]|^[.:-]")
-_RESERVED = re.compile(rf"^{OWN}|(^|\.)on_(dead|held|cancelled)$")
+_RESERVED = re.compile(rf"^{OWN}|(^|\.)on_(dead|held)$")
 _CHARS_MAX = 170
 
 

@@ -25,7 +25,7 @@ from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
 from celery.worker.request import Request
 from celery.worker.state import task_ready
-from kombu.exceptions import KombuError
+from kombu.exceptions import EncodeError, KombuError
 
 from oncekeeper import (
     AlreadyExecuted,
@@ -55,6 +55,7 @@ class _Attempt:
     is_requeued: bool = False
 
 
+_GUARDED = "_oncekeeper_guarded"
 _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
 
 
@@ -78,6 +79,8 @@ class TaskRunner:
             except Exception as error:  # for example, accept_content does not allow the message
                 mark_failed(self._worker, self.task.name, arguments, running.id_text, error)
                 raise
+            if sends.is_repeated and self._deduplicates and (stored := self._stored_success(request)):
+                return self._trace(_Attempt(self.request(arguments, running.id_text), sends, stored))
             if persistently(partial(self._is_revoked, request, revokes.REVOKE, arguments.since)):
                 request._announce_revoked("revoked", False, None, False)
                 return "not run: it was revoked"
@@ -100,10 +103,7 @@ class TaskRunner:
             if self._is_revoked(request, revokes.TERMINATE, arguments.since):
                 request._announce_revoked("terminated", True, None, False)
                 return
-            if not request.ignore_result and self._worker.has_results:
-                stored = self.task.backend.get_task_meta(request.id)
-                result = stored["result"] if stored["status"] == states.SUCCESS else result
-            self._trace(_Attempt(request, sends, lambda: result))
+            self._trace(_Attempt(request, sends, self._stored_success(request) or (lambda: result)))
 
     def cancel(self, arguments: CeleryCall, task_id: str) -> None:
         with self._sending(arguments, task_id, True):
@@ -126,6 +126,23 @@ class TaskRunner:
     @cached_property
     def _request_class(self) -> Any:
         return symbol_by_name(self.task.Request)
+
+    @cached_property
+    def _deduplicates(self) -> bool:
+        """Whether a task whose result is stored must not run again. Celery's tracer would then also leave out what
+        follows the task, which the lost attempt has only held back. So it is not told of the redelivery."""
+        conf = self._worker.app.conf
+        return bool(conf.worker_deduplicate_successful_tasks and (conf.task_acks_late or self.task.acks_late))
+
+    def _stored_success(self, request: Request) -> Callable[[], Any] | None:
+        """Returns a stand-in for the task's code, if an earlier attempt has stored its result."""
+        if request.ignore_result or not self._worker.has_results:
+            return None
+        try:
+            stored = self.task.backend.get_task_meta(request.id)
+        except Exception as error:
+            raise InDoubt(f"the result backend cannot tell whether it has succeeded: {error!r}") from error
+        return (lambda: stored["result"]) if stored["status"] == states.SUCCESS else None
 
     def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
         return revokes.exists(self._app.client, kind, request.id, since)
@@ -251,7 +268,10 @@ def sending(
     app: App, backend: Any, arguments: CeleryCall, task_id: str, is_repeated: bool
 ) -> Iterator[Sends]:
     """The context in which Celery's code runs for a task. Its end stores what was held back."""
-    chords.guard(backend)
+    if not getattr(backend, _GUARDED, False):  # Celery makes a backend for each thread
+        setattr(backend, _GUARDED, True)
+        chords.guard(backend)
+        backend.mark_as_done = _or_in_doubt(backend.mark_as_done)
     with Sends(app.client, task_id, arguments.since, is_repeated) as sends:
         try:
             yield sends
@@ -279,6 +299,23 @@ def mark_failed(
     }
     stores = worker.has_results and not fields["ignore_result"]
     worker.app.backend.mark_as_failure(fields["id"], error, request=Context(fields), store_result=stores)
+
+
+def _or_in_doubt(mark_as_done: Callable[..., None]) -> Callable[..., None]:
+    """If the backend cannot store a success, the tracer would report a failure and send what follows, too. A retry
+    of that dead letter would repeat both the effect and the rest of the chain."""
+
+    @wraps(mark_as_done)
+    def mark(*args: Any, **kwargs: Any) -> None:
+        try:
+            mark_as_done(*args, **kwargs)
+        except Exception as error:
+            if isinstance(error, EncodeError) or (sends := sends_here()) is None or not sends.holds:
+                raise
+            reason = InDoubt(f"it has returned, but the result backend could not record that: {error!r}")
+            raise Interrupted(reason) from error
+
+    return mark
 
 
 def _held(method: Callable[..., Any]) -> Callable[..., Any]:

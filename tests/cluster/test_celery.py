@@ -228,10 +228,7 @@ def test_a_task_that_a_person_lets_run_again_continues_its_chain_once(shop: Shop
     result = (shop.held.s(name="again") | shop.held.s(name="again-next")).delay()
     rule(shop, result.parent, "not_executed")
     assert result.get(WAIT_S) == "again-next"
-    follower = eventually(
-        "it is looked at", lambda: next(shop.client.tasks(handler="celery.oncekeeper:after_doubt"), None)
-    )
-    shop.client.handle(follower["id"]).result(WAIT_S)
+    task_of(shop, result.parent, "executed")
     assert (len(shop.effects("again")), len(shop.effects("again-next"))) == (2, 1)
 
 

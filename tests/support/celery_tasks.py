@@ -47,6 +47,16 @@ class CountingFiles(FilesystemBackend):
             return file.tell()
 
 
+class FailingFiles(FilesystemBackend):
+    """Cannot store a task's success if a test has set the trap, as if a connection were lost."""
+
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        if state == "SUCCESS" and (trap := Path(os.environ[HOME], f"trap storing {result}")).exists():
+            trap.unlink()
+            raise ConnectionError("the result backend is away")
+        return super()._store_result(task_id, result, state, *args, **kwargs)
+
+
 def celery_of(home: Path) -> Celery:
     app = Celery("shop", set_as_current=False)
     app.conf.update(json.loads((home / "settings.json").read_text()))
@@ -66,6 +76,7 @@ def celery_of(home: Path) -> Celery:
     task(name="held")(step)
     task(name="late", acks_late=True)(step)
     task(name="checked", on_doubt=was_written)(step)
+    task(name="unsure", on_doubt=lambda *_, name: None)(step)
     task(name="odd name/ü", rate_limit="100/s")(step)
 
     @task()

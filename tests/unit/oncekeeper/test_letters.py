@@ -112,3 +112,17 @@ def test_a_task_that_runs_in_spite_of_a_cancel_is_not_told(oncekeeper_cluster: I
     handle.retry()
     oncekeeper_cluster.run_until_idle()
     assert (handle.status(), told) == ("executed", [])
+
+
+def test_an_ordinary_task_with_the_name_on_cancelled_gets_no_letter(
+    oncekeeper_cluster: InMemoryCluster,
+) -> None:
+    _, mail, told = shop()
+
+    @mail.app.task
+    def on_cancelled(order_id: int) -> None:
+        """Programs had such tasks before there were these letters."""
+
+    oncekeeper_cluster.submit(mail.options(delay="1h"), "ann").cancel()
+    oncekeeper_cluster.run_until_idle()
+    assert (oncekeeper_cluster.dead_letters(), told) == ({}, [])

@@ -1,0 +1,66 @@
+"""A chain of Celery's tasks goes on once, however the end of a step gets lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.celery_tasks import Shop, running_shop
+
+pytestmark = pytest.mark.nightly
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    home = tmp_path_factory.mktemp("celery")
+    with running_shop(
+        home,
+        result_backend=f"tests.support.celery_tasks:FailingFiles+file://{home}",
+        worker_concurrency=1,
+        worker_deduplicate_successful_tasks=True,
+    ) as running:
+        yield running
+
+
+def task_of(shop: Shop, result: Any, *states: str) -> dict[str, Any]:
+    def look() -> dict[str, Any] | None:
+        rows = (row for state in states for row in shop.client.tasks(state))
+        found = (shop.client.task(shop.client.handle(row["id"]).task_id) for row in rows)
+        return next((each for each in found if (each["body"] or {}).get("id") == result.id), None)
+
+    return eventually(f"a task of {result.id} is {states}", look)
+
+
+def rule_executed(shop: Shop, task: dict[str, Any]) -> None:
+    shop.client.request("POST", "/v1/suspects/rule", json={"ids": [task["id"]], "verdict": "executed"})
+
+
+def test_a_chain_goes_on_after_a_task_that_is_not_repeated_because_its_result_is_stored(shop: Shop):
+    shop.set("trap ended stored")
+    (shop.late.s(name="stored") | shop.held.s(name="stored-next")).delay()
+    eventually("the chain goes on", lambda: shop.effects("stored-next"))
+    assert (shop.effects("stored"), shop.effects("stored-next")) == (["[]"], ["['stored']"])
+
+
+def test_a_chain_goes_on_if_a_person_rules_while_the_check_is_still_asked(shop: Shop):
+    shop.set("trap after early")
+    result = (shop.unsure.s(name="early") | shop.held.s(name="early-next")).delay()
+    task = task_of(shop, result.parent, "suspect")
+    assert not task["held"]
+    rule_executed(shop, task)
+    eventually("the chain goes on", lambda: shop.effects("early-next"))
+    assert (shop.effects("early"), shop.effects("early-next")) == (["[]"], ["[None]"])
+
+
+def test_a_task_whose_success_cannot_be_stored_is_in_doubt_and_no_dead_letter(shop: Shop):
+    shop.set("trap storing unstored")
+    first = shop.held.s(name="unstored").on_error(shop.errback.si("unstored-errback"))
+    result = (first | shop.held.s(name="unstored-next")).delay()
+    task = task_of(shop, result.parent, "suspect", "dead")
+    assert task["state"] == "suspect"  # a retry of a dead letter would repeat its effect
+    rule_executed(shop, task)
+    eventually("the chain ends", lambda: shop.app.backend.get_state(result.id) == "SUCCESS")
+    assert [len(shop.effects(f"unstored{each}")) for each in ("", "-next", "-errback")] == [1, 1, 0]
