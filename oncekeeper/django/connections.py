@@ -28,6 +28,7 @@ def look_after_connections(app: App) -> None:
             # be reading from a cursor there, so only the first and the last task close a connection that works.
             in_that_thread = SyncToAsync.single_thread_executor.submit
             in_that_thread(_close_broken if running_async else _close_old)
+            in_that_thread(_check_at_next_use)
             running_async += 1
             try:
                 yield
@@ -36,6 +37,7 @@ def look_after_connections(app: App) -> None:
                 in_that_thread(_close_broken if running_async else _close_old)
         else:
             _close_old()
+            _check_at_next_use()
             try:
                 yield
             finally:
@@ -50,6 +52,13 @@ def look_after_connections(app: App) -> None:
 def _close_old() -> None:
     reset_queries()
     close_old_connections()
+
+
+def _check_at_next_use() -> None:
+    """As CONN_HEALTH_CHECKS does. After a restart of the database, a connection that was kept fails once. A visitor
+    can load the page again, but a task would be a dead letter."""
+    for each in connections.all(initialized_only=True):
+        each.health_check_enabled, each.health_check_done = True, False
 
 
 def _close_broken() -> None:

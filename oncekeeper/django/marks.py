@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from typing import Any
 
-from django.db import Error, IntegrityError, connections, transaction
+from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.databases import MarkedRun, MarkTable, cluster_of_marks
@@ -32,6 +33,9 @@ TABLE = "oncekeeper_effects"
 BUSY_TIMEOUT_MS = 30_000
 """How long a handler waits for its turn to write to an SQLite file, at least."""
 CHECK_WAIT_MS = 10_000  # for a transaction that is still open; then the node asks again
+OUTAGE_S_MAX = 60.0
+"""How long a task waits for a connection before it fails. Otherwise a short restart of the database would turn all
+waiting tasks into dead letters, as fast as the workers can take them."""
 _WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\b", re.IGNORECASE)
 
 _log = logging.getLogger("oncekeeper.checks")
@@ -73,6 +77,7 @@ class DjangoMarks:
 
     @contextmanager
     def recording(self, task: CurrentTask) -> Iterator[None]:
+        self._wait_for_database(task)
         run, marks, execute = MarkedRun(task), self._marks, self._database.execute
         connection = self._database.connection
         self._wait_longer()
@@ -96,6 +101,20 @@ class DjangoMarks:
                 marks.set_partial(execute, task, False)
             except Error as error:  # all has happened, so the task must not fail
                 _log.warning("the mark of task %s still says that it is partial: %s", task.id_text, error)
+
+    def _wait_for_database(self, task: CurrentTask) -> None:
+        until, is_told = time.monotonic() + OUTAGE_S_MAX, False
+        while True:
+            try:
+                self._database.connection.cursor().close()
+                return
+            except OperationalError as error:
+                if self._database.dialect == "sqlite" or is_testing() or time.monotonic() > until:
+                    raise
+                if not is_told:
+                    _log.warning("task %s waits for the database %r: %s", task.id_text, self._using, error)
+                    is_told = True
+            time.sleep(0.5)
 
     def _insert(self, run: MarkedRun) -> None:
         try:

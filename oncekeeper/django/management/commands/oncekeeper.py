@@ -54,6 +54,7 @@ class Command(BaseCommand):
             words = [*words, "--app-dir", str(_project_folder())]
         if words[0] == "dev":
             _keep_tasks_of_dev(words)
+            self.check_migrations()  # as runserver does
             return run([*words, APP])
         is_named = _value(words, "--app") is not None or not _begins(words, WITH_APP)
         return run(words if is_named else [*words, "--app", APP])
