@@ -116,26 +116,22 @@ class Submitter(Generic[P, R]):
         return None if outbox is None else outbox.transaction_here(self._options.submit_now)
 
     def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
-        from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
-
         key = self._options.key or uuid.uuid4().hex
         outbox = self._put(transaction, [body], [key])
         own_row = partial(outbox.refusal, self.handler.name, self._queue, key, body.decode())
         # The program may have no access to the cluster, so make the client only when it is needed.
-        client = LateClient(lambda: self._app.client, own_row, has_key=bool(self._options.key))
+        client = outbox.late_client(lambda: self._app.client, own_row, has_key=bool(self._options.key))
         return Handle(client, keyed_id(self._queue, key), self.handler.signature)
 
     def _put_many(self, transaction: object, bodies: list[bytes], keys: Iterable[str] | None) -> Handles[R]:
-        from oncekeeper.sql.late_client import LateClient
-
         chosen = [uuid.uuid4().hex for _ in bodies] if keys is None else list(islice(keys, len(bodies)))
         if len(chosen) < len(bodies):
             raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
         for key in chosen:
             check_key(key)
-        self._put(transaction, bodies, chosen)
+        outbox = self._put(transaction, bodies, chosen)
         ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
-        return Handles(LateClient(lambda: self._app.client), [ids], self.handler.signature)
+        return Handles(outbox.late_client(lambda: self._app.client), [ids], self.handler.signature)
 
     def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
         """Inserts tasks into the outbox, and returns it."""
@@ -426,7 +422,6 @@ class App:
         self.outbox: DatabaseOutbox | None = None
         if outbox is not None:
             # Not at the top: SQLAlchemy is slow to import, and may not be installed.
-            import oncekeeper.sql.late_client  # noqa: F401 - now, because an upgrade may replace the files later
             from oncekeeper.sql.engine_outbox import EngineOutbox
 
             self.outbox = EngineOutbox(name, outbox, self.handlers)
@@ -658,17 +653,14 @@ class App:
 
     def handle(self, task_id: TaskId | str) -> Handle[Any]:
         """Returns the handle of a task that was submitted earlier, by its ``id`` (a text) or ``task_id``."""
-        try:
+        if self.outbox is None:
             return self.client.handle(task_id)
-        except NoCluster:
-            if self.outbox is None:
-                raise
-        from oncekeeper.sql.late_client import LateClient  # imported before, when the application was made
-
-        # The program has only the database. It can still use the handle in ``after``.
-        return Handle(
-            LateClient(lambda: self.client), parse_id(task_id) if isinstance(task_id, str) else task_id
-        )
+        if not self.outbox.takes_submits:
+            with suppress(NoCluster):
+                return self.client.handle(task_id)
+        # The task may still be a row, or the program has only the database. It can use the handle in ``after``.
+        client = self.outbox.late_client(lambda: self.client)
+        return Handle(client, parse_id(task_id) if isinstance(task_id, str) else task_id)
 
     def wall_ms(self) -> int:
         """Returns the time by the client's clock, which is virtual in tests. Needs no cluster."""

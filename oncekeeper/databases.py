@@ -4,7 +4,6 @@ It implements ``UserDatabase`` with the library's own connections, and ``Databas
 Its check strategy keeps its marks in a ``MarkTable``. Nothing here imports a database library.
 """
 
-import oncekeeper.sql.late_client  # noqa: F401 - now, because an upgrade may replace the files later
 from oncekeeper.context import running_task
 from oncekeeper.message.formats import FORMATS_TABLE
 from oncekeeper.sql.database import DIALECTS, Execute, UserDatabase, check_format

@@ -282,7 +282,10 @@ class Signature:
                 try:
                     encode_json(self._tag(name, value))
                 except UNENCODABLE as cause:
-                    raise InvalidTask(str(name), f"has no JSON form: {cause}".replace("`", "")) from None
+                    rule = f"has no JSON form: {cause}".replace("`", "")
+                    if hasattr(type(value), "_meta") and hasattr(type(value), "pk"):  # a model of Django
+                        rule += "; pass its pk, and load it in the task"
+                    raise InvalidTask(str(name), rule) from None
             raise InvalidTask("arguments", f"have no JSON form: {error}") from None
 
     def _field(self, name: str) -> str:

@@ -21,6 +21,7 @@ from oncekeeper.databases import DatabaseOutbox, insert_rows, running_task
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.isolation import is_real, is_testing
 from oncekeeper.django.loops import in_djangos_thread
+from oncekeeper.django.row_client import RowClient
 from oncekeeper.errors import InvalidTask
 
 if TYPE_CHECKING:
@@ -85,6 +86,14 @@ class DjangoOutbox(DatabaseOutbox):
             transaction.atomic(database.connection.alias, savepoint=False) if len(rows) > 1 else nullcontext()
         ):
             insert_rows(database.execute, rows)
+
+    def late_client(
+        self,
+        client: Callable[[], Client],
+        refusal: Callable[[], str | None] = lambda: None,
+        has_key: bool = False,
+    ) -> RowClient:
+        return RowClient(lambda: [each.database for each in self._in_reach()], client, refusal, has_key)
 
     async def call_async(self, submit: Callable[[], T]) -> T:
         found: T = await sync_to_async(submit)()

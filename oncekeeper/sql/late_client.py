@@ -43,31 +43,34 @@ class LateClient:
         return getattr(self._client(), name)
 
     def task(self, task_id: TaskId) -> dict[str, Any]:
-        return self._when_moved(lambda: self._client().task(task_id))
+        return self._when_moved(task_id, lambda: self._client().task(task_id))
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
-        return self._when_moved(lambda: self._client().why(task_id))
+        return self._when_moved(task_id, lambda: self._client().why(task_id))
 
     def cancel(self, task_id: TaskId, running: bool = False) -> str:
-        return self._when_moved(lambda: self._client().cancel(task_id, running))
+        return self._when_moved(task_id, lambda: self._client().cancel(task_id, running))
 
     def retry(self, task_id: TaskId) -> str:
-        return self._when_moved(lambda: self._client().retry(task_id))
+        return self._when_moved(task_id, lambda: self._client().retry(task_id))
 
     def reschedule(
         self, task_id: TaskId, *, delay: Delay | None = None, due: datetime | str | None = None
     ) -> datetime:
-        return self._when_moved(lambda: self._client().reschedule(task_id, delay=delay, due=due))
+        return self._when_moved(task_id, lambda: self._client().reschedule(task_id, delay=delay, due=due))
 
-    def _when_moved(self, ask: Callable[[], T]) -> T:
+    def _when_moved(self, task_id: TaskId, ask: Callable[[], T]) -> T:
         """Calls ``ask`` when the row has left the outbox. With a key, always waits for the row first: otherwise a
         cancel could hit another task with the same key."""
-        self._client()  # the test kit's cluster in memory moves the rows during this call
+        self._before_asking(task_id)
         if not self._has_key:
             with suppress(UnknownTask):
                 return ask()
         self._wait_for_row()
         return ask()
+
+    def _before_asking(self, task_id: TaskId) -> None:
+        self._client()  # the test kit's cluster in memory moves the rows during this call
 
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         until = time.monotonic() + KNOWN_S_MAX

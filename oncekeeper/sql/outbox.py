@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidTask
 from oncekeeper.sql.database import UserDatabase
+from oncekeeper.sql.late_client import LateClient
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
 from oncekeeper.sql.outbox_rows import Entry, StoredRow, row_of, rows_of_group, store_rows
 from oncekeeper.sql.outbox_table import OutboxTable
@@ -64,6 +65,15 @@ class DatabaseOutbox:
         import asyncio  # not at the top: programs without an event loop would wait for its import
 
         return await asyncio.to_thread(submit)
+
+    def late_client(
+        self,
+        client: Callable[[], Client],
+        refusal: Callable[[], str | None] = lambda: None,
+        has_key: bool = False,
+    ) -> LateClient:
+        """Returns the client for the handles of tasks that may still be in the outbox."""
+        return LateClient(client, refusal, has_key)
 
     def row(
         self,

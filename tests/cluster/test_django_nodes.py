@@ -39,6 +39,22 @@ def idle(project: DjangoProject) -> dict[str, int]:
     return {state: tasks[state] for state in ("suspect", "dead")}
 
 
+ASKS_AT_ONCE = """
+from oncekeeper import ResultTimeout
+from oncekeeper.django import app
+from shop.tasks import *
+
+with transaction.atomic():
+    handle = notify.options(key="b").submit("b")
+    print(handle.status(), app.handle(handle.id).status())
+    try:
+        handle.result(timeout=0)
+    except ResultTimeout as error:
+        print(error)
+print(app.handle(handle.id).result(60), app.handle(notify.options(delay="1d").submit("c").id).cancel())
+"""
+
+
 def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Path) -> None:
     project = DjangoProject.of_site(tmp_path)
     project.script(
@@ -47,6 +63,9 @@ def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Pat
     )
     with project.nodes():
         eventually("all have run", lambda: effects(project) == [*of_charge("a"), "async"])
+        before, refusal, after = project.script(ASKS_AT_ONCE).splitlines()
+        assert (before, after) == ("waiting waiting", "b cancelled")
+        assert "is still in the outbox: nodes take it after its transaction has committed" in refusal
 
 
 @NIGHTLY
@@ -110,7 +129,7 @@ def test_a_handler_takes_effect_once_whatever_happens_to_its_commit(tmp_path: Pa
 
 @NIGHTLY
 def test_tasks_run_again_after_the_database_has_closed_all_connections(tmp_path: Path, port: int) -> None:
-    database = new_postgres(port, "shop", CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=True)
+    database = new_postgres(port, "shop", CONN_MAX_AGE=None)
     project = DjangoProject.of_site(tmp_path, database)
     project.manage("migrate")
     with project.nodes():
@@ -124,6 +143,32 @@ def test_tasks_run_again_after_the_database_has_closed_all_connections(tmp_path:
                 "WHERE datname = 'shop' AND pid <> pg_backend_pid()"
             )
     assert effects(project) == list("aaabbb")
+
+
+@NIGHTLY
+def test_marked_tasks_wait_while_the_database_takes_no_connections(tmp_path: Path, port: int) -> None:
+    project = DjangoProject.of_site(tmp_path, new_postgres(port, "shop"))
+    project.manage("migrate")
+    url = f"postgresql://postgres@127.0.0.1:{port}/postgres"
+    with project.nodes(), psycopg.connect(url, autocommit=True) as admin:
+        oncekeeper(tmp_path, "queue", "pause", "default")
+        project.script("from shop.tasks import *; notify.submit_many([(each,) for each in 'abc'])")
+        eventually("the node has them", lambda: not project.query("SELECT 1 FROM oncekeeper_outbox"))
+        admin.execute("ALTER DATABASE shop ALLOW_CONNECTIONS false")
+        oncekeeper(tmp_path, "queue", "resume", "default")
+        log = tmp_path / "oncekeeper-data/nodes/n1/node.log"
+        eventually("all wait", lambda: log.read_text().count("waits for the database") >= 3)
+        admin.execute("ALTER DATABASE shop ALLOW_CONNECTIONS true")
+        assert idle(project) == {"suspect": 0, "dead": 0}
+    assert effects(project) == list("abc")
+
+
+@NIGHTLY
+def test_dev_says_that_migrate_has_not_run(tmp_path: Path) -> None:
+    project = DjangoProject.of_site(tmp_path, DEBUG=True)
+    with dev(project, "manage.py", "oncekeeper", "dev"):
+        eventually("it has started", lambda: "Ctrl-C" in (tmp_path / "dev.log").read_text())
+    assert "Run 'python manage.py migrate'" in (tmp_path / "dev.log").read_text()
 
 
 @NIGHTLY

@@ -19,6 +19,7 @@ from oncekeeper import (
     InvalidTask,
     NoCluster,
     OncekeeperError,
+    ResultTimeout,
     SubmitFailed,
     TaskFailed,
     checks,
@@ -26,6 +27,7 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.django import app, task
+from oncekeeper.django.models import OutboxTask
 from oncekeeper.django.testing import run_tasks, submitted
 from shop import tasks
 from shop.models import Effect
@@ -88,6 +90,25 @@ class InEachKindOfTest:
         run_tasks()
         assert [first.result(), many[1].result()] == ["first", "b"]
         assert (effects(), Effect.objects.earliest("id").text) == (["a", "b", "first"], "first")
+
+    def test_a_page_can_show_the_status_of_a_task_that_has_not_run(self):
+        now, later = notify.options(key="in each test").submit("a"), notify.options(delay="300d").submit("b")
+        assert [app.handle(now.id).status(), later.status(), now.progress()] == ["waiting", "delayed", None]
+        assert (now.info().arguments, texts()) == ({"text": "a"}, ["a", "b"])
+        for ask in (now.result, now.cancel):
+            with self.assertRaisesRegex(ResultTimeout, r"still in the outbox: call .*run_tasks\(\)"):
+                ask()
+        OutboxTask.objects.filter(due_ms__gt=0).delete()
+        run_tasks()
+        assert (app.handle(now.id).status(), effects()) == ("executed", ["a"])
+
+    def test_keys_handles_and_chains_last_for_the_whole_test(self):
+        first = tasks.plain.options(key="in each test too").submit("first")
+        run_tasks()
+        tasks.plain.options(key="in each test too").submit("first")
+        notify.options(after=first).submit("second")
+        run_tasks()
+        assert (effects(), first.status()) == (["first", "second"], "executed")
 
     def test_a_signal_submits_a_task_of_another_application(self):
         note("tell")
@@ -181,6 +202,8 @@ class InEachKindOfTest:
             notify.submit_in(object(), "a")
         with self.assertRaisesRegex(InvalidTask, "text"):
             notify.submit(1)
+        with self.assertRaisesRegex(InvalidTask, "text: has no JSON form: .*Effect.*; pass its pk"):
+            notify.submit(note("a"))
 
 
 class InTestCase(InEachKindOfTest, TestCase):
