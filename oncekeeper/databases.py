@@ -12,6 +12,7 @@ from oncekeeper.sql.outbox import DatabaseOutbox
 from oncekeeper.sql.outbox_rows import arguments_text, id_of_key
 from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
 from oncekeeper.sql.outbox_table import insert_rows
+from oncekeeper.sql.row_client import RowClient
 
 __all__ = [
     "DIALECTS",
@@ -21,6 +22,7 @@ __all__ = [
     "Execute",
     "MarkTable",
     "MarkedRun",
+    "RowClient",
     "UserDatabase",
     "arguments_text",
     "check_format",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from asgiref.sync import AsyncToSync
 from django.db import connections
@@ -30,13 +30,18 @@ def off_the_loop() -> Iterator[None]:
         asyncio._set_running_loop(loop)
 
 
-def in_djangos_thread(work: Callable[[], T]) -> T:
-    """Calls ``work`` where it finds the caller's transaction, if there is one. An event loop waits meanwhile."""
-    if asyncio._get_running_loop() is None:
+def djangos_executor() -> Any:
+    """Inside of async_to_sync, the thread that waits for the loop has the transaction. None elsewhere."""
+    return getattr(AsyncToSync.executors, "current", None)
+
+
+def in_djangos_thread(work: Callable[[], T], executor: Any = None) -> T:
+    """Calls ``work`` where it finds the caller's transaction, if there is one. An event loop waits meanwhile.
+    ``executor``: what ``djangos_executor`` has returned in another thread."""
+    if executor is None and asyncio._get_running_loop() is None:
         return work()
     called = None
-    # Inside of async_to_sync, the thread that waits for this loop has the transaction.
-    if (executor := getattr(AsyncToSync.executors, "current", None)) is not None:
+    if (executor := executor or djangos_executor()) is not None:
         with suppress(RuntimeError):  # that is this very thread, or it waits no longer
             called = executor.submit(copy_context().run, work)
     if called is not None:

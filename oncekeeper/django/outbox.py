@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 
-from oncekeeper.databases import DatabaseOutbox, insert_rows, running_task
+from oncekeeper.databases import DatabaseOutbox, RowClient, insert_rows, running_task
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.isolation import is_real, is_testing
-from oncekeeper.django.loops import in_djangos_thread
-from oncekeeper.django.row_client import RowClient
+from oncekeeper.django.loops import djangos_executor, in_djangos_thread
 from oncekeeper.errors import InvalidTask
 
 if TYPE_CHECKING:
@@ -93,7 +92,7 @@ class DjangoOutbox(DatabaseOutbox):
         refusal: Callable[[], str | None] = lambda: None,
         has_key: bool = False,
     ) -> RowClient:
-        return RowClient(lambda: [each.database for each in self._in_reach()], client, refusal, has_key)
+        return _RowClient(lambda: [each.database for each in self._in_reach()], client, refusal, has_key)
 
     async def call_async(self, submit: Callable[[], T]) -> T:
         found: T = await sync_to_async(submit)()
@@ -109,6 +108,22 @@ class DjangoOutbox(DatabaseOutbox):
         """Returns the tables, without those that the running test may not use."""
         pairs = zip(self._tables, self.databases, strict=True)
         return [table for table, alias in pairs if not is_testing() or is_for_this_test(alias)]
+
+
+class _RowClient(RowClient):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.in_test = is_testing()
+        # status_async asks in a thread of asyncio, which would not see the rows of a TestCase.
+        self._executor = djangos_executor() if self.in_test else None
+        self.advice = (
+            "call oncekeeper.django.testing.run_tasks() first, or use an InMemoryCluster"
+            if self.in_test
+            else f"{self.advice}, which ATOMIC_REQUESTS does after the view"
+        )
+
+    def find_row(self, text: str) -> Any:
+        return in_djangos_thread(partial(super().find_row, text), self._executor)
 
 
 def is_for_this_test(alias: str) -> bool:

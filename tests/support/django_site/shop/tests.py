@@ -134,8 +134,10 @@ class InEachKindOfTest:
 
     async def test_an_async_test_submits_and_runs(self):
         await self.async_client.get("/awaits")
-        await tasks.waits.submit_async("async")
+        handle = await tasks.waits.submit_async("async")
+        assert await handle.status_async() == "waiting"
         await sync_to_async(run_tasks)()
+        assert (await handle.result_async(), await handle.status_async()) == (None, "executed")
         assert await sync_to_async(effects)() == ["async", "awaited"]
 
     def test_an_async_handler_writes_to_the_database_of_the_test(self):
