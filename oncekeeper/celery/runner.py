@@ -17,6 +17,7 @@ from functools import cached_property, partial, wraps
 from typing import Any
 
 import msgspec
+from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app import trace
 from celery.app.task import Context
@@ -204,6 +205,10 @@ class TaskRunner:
             if attempt.is_requeued:
                 return "stopped at its time limit, and sent again"
             raise reason.with_traceback(stopped.__traceback__) from None
+        if isinstance(reason, WorkerLostError):
+            request.on_failure(ExceptionInfo((WorkerLostError, reason, reason.__traceback__)))
+            if attempt.is_requeued:
+                return "it exited, and was sent again"
         raise reason
 
     def prepare(self) -> None:
@@ -252,7 +257,9 @@ class TaskRunner:
                 raise Interrupted(Terminated(None)) from error
             raise
         except (SystemExit, KeyboardInterrupt) as error:
-            raise WorkerLostError(f"the task raised {error!r}") from error
+            # The tracer must not see it: Celery's Request reports a lost worker, so both would.
+            lost = WorkerLostError(f"the task raised {error!r}")
+            raise Interrupted(lost.with_traceback(error.__traceback__)) from None
         finally:
             attempt.sends.holds = True
 
