@@ -267,5 +267,5 @@ def _receivers() -> Iterator[str]:
         for _, receiver in getattr(getattr(signals, name, None), "receivers", ()):
             function = receiver() if isinstance(receiver, weakref.ref) else receiver
             module = getattr(function, "__module__", "")
-            if function is not None and not module.startswith("celery."):
+            if function is not None and not module.startswith(("celery.", "oncekeeper.celery.")):
                 yield f"the signal {name} is never sent to {module}.{getattr(function, '__name__', '?')}: {text}"

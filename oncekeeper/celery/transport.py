@@ -47,3 +47,12 @@ def _refuse_worker(sender: object = None, **_: Any) -> None:
     if isinstance(sender, WorkController) and str(sender.app.conf.broker_read_url).startswith(SCHEME):
         # Celery would log any other exception, and go on.
         raise SystemExit(f"`celery worker` cannot use the broker {SCHEME}. {NO_WORKER}")
+
+
+@signals.beat_init.connect
+def _refuse_beat(sender: Any, **_: Any) -> None:
+    if str(sender.app.conf.broker_write_url).startswith(SCHEME):
+        raise SystemExit(
+            f"`celery beat` cannot use the broker {SCHEME}. Oncekeeper's nodes send the periodic tasks, "
+            "so each would run twice"
+        )
