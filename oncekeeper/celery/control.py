@@ -7,10 +7,13 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+from celery import current_app
+from kombu import Queue
+
 from oncekeeper import Client, ClusterUnreachable, Refused, UnknownTask
 from oncekeeper.celery import revokes
 from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.names import APP, OWN_QUEUE
+from oncekeeper.celery.names import APP, OWN_QUEUE, fit
 
 _ANY_NODE = "oncekeeper"
 
@@ -32,27 +35,45 @@ def answer(client: Client, request: Mapping[str, Any]) -> list[dict[str, Any]]:
         replies = {node: {"ok": "pong"} for node in _nodes(client)}
     elif command == "active":
         replies = _active(client, bool(arguments.get("safe")))
+    elif command == "active_queues":
+        replies = {node: _queues(row.get("queues")) for node, row in _nodes(client).items()}
+    elif command == "stats":
+        replies = {node: _stats(row) for node, row in _nodes(client).items()}
     else:
         raise NotSupported(
             f"the remote control command {command!r}",
-            "it has revoke, ping and active; for all else use the command `oncekeeper` or its console",
+            "it has revoke, ping, active, active_queues and stats; "
+            "for all else use the command `oncekeeper` or its console",
         )
     named = {hostname_of(node): reply for node, reply in replies.items()}
     return [{name: reply} for name, reply in named.items() if name in (request["destination"] or named)]
 
 
-def _nodes(client: Client) -> list[str]:
-    """Returns the nodes that answer."""
+def _nodes(client: Client) -> dict[str, Mapping[str, Any]]:
+    """Returns the nodes that answer, each with what it says of itself."""
     try:
         try:
-            return [row["node"] for row in client.request("GET", "/v1/nodes")["nodes"] if row["up"]]
+            return {row["node"]: row for row in client.request("GET", "/v1/nodes")["nodes"] if row["up"]}
         except Refused as error:
             if error.status != 403:
                 raise
         # A submitter's token may not list the nodes, but health checks of web servers need an answer.
-        return [_ANY_NODE] if client.request("GET", "/v1/health")["ok"] else []
+        return {_ANY_NODE: {}} if client.request("GET", "/v1/health")["ok"] else {}
     except ClusterUnreachable:
-        return []
+        return {}
+
+
+def _queues(served: list[str] | None) -> list[dict[str, Any]]:
+    """``served``: the node's setting ``queues``. Without it, a node serves all queues of the application."""
+    known = {fit(name): queue for name, queue in current_app.amqp.queues.items()}
+    queues = (known.get(name) or Queue(name) for name in served or known if name != OWN_QUEUE)
+    return [queue.as_dict(recurse=True) for queue in queues]
+
+
+def _stats(node: Mapping[str, Any]) -> dict[str, Any]:
+    """Programs mostly ask for these to learn whether a worker is up. A node has none of Celery's other figures."""
+    started_s = _seconds(node.get("started"))
+    return {"pid": node.get("pid"), "uptime": started_s and round(datetime.now().timestamp() - started_s)}
 
 
 def _active(client: Client, is_safe: bool) -> dict[str, list[dict[str, Any]]]:
