@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli import completion
+from oncekeeper.cli import celery_ids, completion
 from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
@@ -67,11 +67,19 @@ def task_path(text: str) -> str:
     return f"/v1/tasks/{quoted(checked_id(text))}"
 
 
+def _located(text: str, cluster: str | None) -> tuple[Api, str]:
+    """Connects, and returns the path of the task with this id, which may be Celery's."""
+    if celery_ids.is_celery_id(text):
+        api = connect(cluster)
+        return api, task_path(celery_ids.task_of(api, text))
+    path = task_path(text)
+    return connect(cluster), path
+
+
 @task_app.command("show")
 def show(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
     """Show a task: its state, arguments, result and attempts."""
-    path = task_path(task_id)
-    api = connect(cluster)
+    api, path = _located(task_id, cluster)
     answer = api.get(path)
     if json:
         print_json(answer)
@@ -314,9 +322,8 @@ def why(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    path = f"{task_path(task_id)}/why"
-    api = connect(cluster)
-    answer = api.get(path)
+    api, path = _located(task_id, cluster)
+    answer = api.get(f"{path}/why")
     lines = answer.get("summary") or answer["story"]  # nodes of earlier releases give no summary
     if verbose and answer.get("summary"):
         lines = [*lines, "", *answer["story"]]

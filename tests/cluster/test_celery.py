@@ -187,6 +187,30 @@ def test_running_tasks_are_listed_and_can_be_terminated(shop: Shop):
     assert shop.effects("signal").count("worker_process_init") == 3  # the I/O worker, and two for tasks
 
 
+def test_health_checks_learn_the_queues_and_that_a_worker_is_up(shop: Shop):
+    inspect = shop.app.control.inspect(["celery@n1"])
+    assert "celery" in [queue["name"] for queue in inspect.active_queues()["celery@n1"]]
+    assert inspect.stats()["celery@n1"]["pid"] == shop.client.request("GET", "/v1/node")["pid"]
+
+
+def test_a_task_that_exits_fails_once(shop: Shop):
+    result = shop.leave.apply_async(link_error=shop.errback.si("left"))
+    with pytest.raises(WorkerLostError, match="SystemExit"):
+        result.get(WAIT_S)
+    task = task_of(shop, result, "dead")
+    assert shop.client.has_key(f"{task.id}/failed/0", queue="celery")
+    assert not shop.client.has_key(f"{task.id}/failed/1", queue="celery")
+    eventually("the errback runs", lambda: shop.effects("left") == ["[]"])
+
+
+def test_why_and_task_show_take_celerys_id(shop: Shop):
+    done, later = shop.echo.delay(1), shop.echo.apply_async([2], countdown=3600)
+    executed, delayed = task_of(shop, done, "executed"), task_of(shop, later, "delayed")
+    assert shop.command("why", done.id)["id"] == executed.id
+    assert shop.command("task", "show", later.id)["id"] == delayed.id
+    shop.client.handle(delayed.id).cancel()
+
+
 def rule(shop: Shop, result: Any, verdict: str) -> None:
     task = task_of(shop, result, "suspect")
     eventually("it waits for a person", lambda: shop.client.task(shop.client.handle(task.id).task_id)["held"])
@@ -275,12 +299,14 @@ def test_a_task_that_ignores_terminate_is_killed(shop: Shop):
 
 
 @pytest.mark.nightly
-def test_celerys_own_worker_says_what_to_start_instead(shop: Shop):
-    command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks:app", "worker"]
+@pytest.mark.parametrize("program", ["worker", "beat"])
+def test_celerys_own_worker_and_beat_refuse_to_start(shop: Shop, program: str):
+    command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks:app", program]
+    command += ["--schedule", str(shop.home / "schedule")]
     env = os.environ | {HOME: str(shop.home)}
     ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert ended.returncode == 1
-    assert "`celery worker` cannot use the broker oncekeeper://" in ended.stderr
+    assert f"`celery {program}` cannot use the broker oncekeeper://" in ended.stderr
 
 
 @pytest.mark.nightly

@@ -123,6 +123,10 @@ def celery_of(home: Path) -> Celery:
         os.kill(os.getpid(), signal.SIGKILL)
 
     @task()
+    def leave() -> None:
+        raise SystemExit(1)
+
+    @task()
     def parent() -> Any:
         return echo.delay("child").get(timeout=60, interval=0.02, disable_sync_subtasks=False)
 
