@@ -4,7 +4,7 @@ Any node can do it. The difficulty: near its old due time the message may alread
 where it waits for its turn. So:
 
 1. ``Hold``: for HOLD_MS the ledger grants nobody the task. This is repeated until the reschedule ends. The ledger's
-   answer says whether the task had started.
+   answer says whether the task had started. The hold replaces the delay of a retry.
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
    (node/coordinator/delays.py).
@@ -50,8 +50,9 @@ from oncekeeper.log.delay_port import (
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, MovableLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED
-from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
+from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
+from oncekeeper.node.coordinator.delays import is_far_retry
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
 from oncekeeper.node.operations.lookup import state_of
@@ -120,6 +121,7 @@ async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
     if due_ms > now_ms + DUE_MS_MAX:
         raise ApiError(400, f"due: {DUE_RULE}", "due")
     await fresh(node)
+    await _refuse_near_retry(node, task_id, due_ms - now_ms)
 
     async def tell(name: str, partitions: frozenset[int]) -> bool:
         if name == node.identity.node:
@@ -157,6 +159,26 @@ async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
             )
         case _:
             raise _why_not(node, task_id, result)
+
+
+async def _refuse_near_retry(node: NodeApi, task_id: TaskId, delay_ms: int) -> None:
+    """A retry with a short delay waits in a node's memory. No row of the store can bring it forward there."""
+    standing = node.ledger.describe(task_id)
+    left_ms = standing.due_ms - node.ledger.now_ms if standing.why == "retry" else 0
+    if left_ms <= HOLD_MS:
+        return
+    rows = await node.with_log(lambda log: [] if (store := delays_of(log)) is None else store.find(task_id))
+    if any(row.due_ms > wall_ms() and not has_no_time(row.due_ms) for row in rows):
+        return
+    if rows and delay_ms >= left_ms:
+        return  # the node asks the store again before it starts the retry
+    if is_far_retry(left_ms):
+        why = "its attempt has only just failed, or its queue is paused: ask again later"
+    else:
+        why = f"its retry is due in {duration_text(left_ms // 1000 * 1000)}, which is too soon to move it"
+    raise ApiError(
+        409, f"cannot reschedule: {why}", outcome="not delayed", state="delayed", id=id_text(task_id)
+    )
 
 
 def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
@@ -312,6 +334,10 @@ class _Hold:
 
     async def take(self) -> TooLate | None:
         late = await self._ask(HOLD_MS)
+        if late is None and self._ledger.describe(self._task_id).due_ms > self._ledger.now_ms + HOLD_MS:
+            # It waits for a retry. If the ledger kept that time, a node that fetches the task by its new time would
+            # be told to wait, and would move the row back.
+            late = await self._ask(HOLD_MS, ends_retry_delay=True)
         if late is None:
             self._renewing = asyncio.get_running_loop().create_task(self._renew())
         return late
@@ -342,11 +368,13 @@ class _Hold:
             with contextlib.suppress(Unavailable, OutcomeUnknown):  # if the hold runs out, _ask() notices it
                 await self._ask(HOLD_MS)
 
-    async def _ask(self, hold_ms: int) -> TooLate | None:
+    async def _ask(self, hold_ms: int, ends_retry_delay: bool = False) -> TooLate | None:
         # This replica may be behind. So its clock before the command is at most the time at which the command is
         # applied, and its clock afterwards is at least that time.
         until_ms = self._ledger.now_ms + hold_ms
-        (answer,) = await self._propose((Hold(ids_of([self._task_id]), hold_ms),), PROPOSE_MS)
+        holds = (0, hold_ms) if ends_retry_delay else (hold_ms,)  # one proposal, so no claim comes between
+        ids = ids_of([self._task_id])
+        *_, answer = await self._propose(tuple(Hold(ids, each) for each in holds), PROPOSE_MS)
         if not isinstance(answer, Answered):
             raise Unavailable(f"the ledger refused to hold it: {answer!r}")
         outcome = answer.spans[0].outcome

@@ -92,6 +92,36 @@ def test_one_that_is_due_in_a_moment_is_rescheduled_too(cluster: RealCluster, th
         assert start >= int(wanted_ms), f"{task_id} started {wanted_ms - start} ms early"
 
 
+def retrying(cluster: RealCluster, again_s: int) -> TaskId:
+    handle = cluster.client.submit("real.falters", {"name": cluster.name(), "again_s": again_s})
+    eventually("it is listed", lambda: handle.id in [row["id"] for row in cluster.client.tasks("retrying")])
+    return handle.task_id
+
+
+@pytest.mark.parametrize("delay_s", [0, 1])
+def test_a_retry_is_brought_forward(cluster: RealCluster, delay_s: int) -> None:
+    task_id = retrying(cluster, 3600)
+
+    def is_moved() -> bool:
+        try:
+            return bool(cluster.client.reschedule(task_id, delay=delay_s))
+        except Refused as error:
+            if "only just failed" not in str(error):
+                raise
+            return False
+
+    eventually("it is rescheduled", is_moved)
+    eventually("it is executed", lambda: state(cluster, task_id) == "executed")
+    assert cluster.effects_of([task_id]) == [1]
+
+
+def test_a_retry_that_waits_in_memory_is_refused_with_the_reason(cluster: RealCluster) -> None:
+    task_id = retrying(cluster, 59)
+    with pytest.raises(Refused, match=r"its retry is due in \d+s, which is too soon to move it"):
+        cluster.client.reschedule(task_id, delay=0)
+    cluster.client.cancel(task_id)
+
+
 def test_a_cancel_that_races_with_the_due_time_has_one_winner_and_says_which(cluster: RealCluster) -> None:
     due = now_ms() + 2_500
     ids = submit(cluster, 40, due)

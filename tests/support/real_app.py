@@ -10,7 +10,7 @@ import os
 import time
 from pathlib import Path
 
-from oncekeeper import App, Found, current_task
+from oncekeeper import App, Found, Retry, current_task
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.chaos.workload.traps import node_pid
 from oncekeeper.dedup.ids import TaskId
@@ -117,6 +117,13 @@ def store_and_wait(self: OwnedTasks) -> None:
 
 
 OwnedTasks.store = store_and_wait  # type: ignore[method-assign]
+
+
+@app.task(on_doubt="rerun", ttr=600, retry_delay_max="1d")
+def falters(name: str, again_s: float) -> None:
+    if current_task().attempt == 1:
+        raise Retry(after=again_s)
+    effect(name, "")
 
 
 @app.task(on_doubt="hold", ttr=600)
