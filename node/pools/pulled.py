@@ -84,6 +84,7 @@ class PulledEnd(msgspec.Struct, frozen=True):
     again_ms: int = 0
 
 
+NO_ERROR = "the program that pulled the task gave no reason"
 ENDS = {
     "done": {Mode.RUN: Ended.DONE, Mode.CHECK: Ended.TRUE},
     "failed": {Mode.RUN: Ended.RAISED, Mode.CHECK: Ended.FALSE},
@@ -177,7 +178,10 @@ class PulledTasks:
             else:
                 ended = ENDS[each.ended][task.work.mode]
                 results = (each.result,) if each.result is not None and ended is Ended.DONE else None
-                part = Part(task.at, 1, ended, results, each.error, again_ms=each.again_ms)
+                # A failure without a text would have no cause, and be missing in the list of errors.
+                has_failed = each.ended != "done" and task.work.mode is Mode.RUN
+                error = each.error or (NO_ERROR if has_failed else "")
+                part = Part(task.at, 1, ended, results, error, again_ms=each.again_ms)
                 ends.append(self._take_back(task, part))
         self._report(ends)
         return late

@@ -68,7 +68,7 @@ async def test_a_task_goes_to_one_program_and_ends_as_it_says(
         assert await pull(call, "the second", wait_ms=0) == []
         ends = [
             {"ended": "done", "result": {"receipt": 7}},
-            {"ended": "failed", "error": "no ink", "again_ms": 7000},
+            {"ended": "failed", "again_ms": 7000},
             {"ended": "refused", "error": "no address" * 1000},
             {"ended": "doubt", "error": "the post office does not answer"},
         ]
@@ -82,7 +82,7 @@ async def test_a_task_goes_to_one_program_and_ends_as_it_says(
         ended = await it.ends(number, 5)
         assert [(part.ended, part.error) for part in ended] == [
             (Ended.DONE, ""),
-            (Ended.RAISED, "no ink"),
+            (Ended.RAISED, "the program that pulled the task gave no reason"),
             (Ended.INVALID, ("no address" * 1000)[:1999] + "…"),
             (Ended.CRASHED, "the post office does not answer"),
             (Ended.TIMED_OUT, "it was cancelled while a program had it"),
