@@ -12,13 +12,11 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from oncekeeper.client import Client, Stored
-from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include
@@ -159,7 +157,7 @@ class Submitter(Generic[P, R]):
         if self._app.outbox is not None and self._app.outbox.takes_submits:
             client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
-        is_plain = not is_mocked and client is not self._app._of_dev
+        is_plain = not is_mocked and self._app._follows_dev is None
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
@@ -432,7 +430,7 @@ class App:
         self._middleware: list[Middleware] = []
         self._cluster = cluster
         self._clients: dict[str, Client] = {}  # one at most
-        self._of_dev: Client | None = None  # that client, if `oncekeeper dev` has made its cluster
+        self._follows_dev: Client | None = None  # makes that client anew if `oncekeeper dev` starts again
 
     @overload
     def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -640,15 +638,12 @@ class App:
         # at the same time, setdefault keeps one of them.
         client = self._clients.get("")
         if client is None:
-            client = self._clients.setdefault("", made := Client(self._cluster))
-            if client is made and made.cluster.is_of_dev:
-                self._of_dev = made
-        elif client is self._of_dev:
-            # If `dev` was started again, take a new client. The old one's ids and handles mean nothing there.
-            with suppress(NoCluster):  # `dev` does not run, and the old client refuses to submit
-                if (found := find_cluster(client.cluster.directory)).cluster_id != client.cluster_id:
-                    client = self._clients[""] = Client(found)
-                    self._of_dev = client if found.is_of_dev else None
+            made = Client(self._cluster)
+            client = self._clients.setdefault("", working := made._newest())
+            if client is working and working is not made:
+                self._follows_dev = made
+        elif (follower := self._follows_dev) is not None and client is follower._of_dev:
+            client = self._clients[""] = follower._newest()
         return client
 
     def handle(self, task_id: TaskId | str) -> Handle[Any]:

@@ -14,6 +14,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar, Unpack, cast
 from urllib.parse import urlencode
 
@@ -91,6 +93,12 @@ IDS_TIMEOUT_S = 1.0
 _IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
 _QUEUES_S = 60.0  # the handlers' queues are asked for again after so long, because applications change
 
+# All other methods reach the cluster through these.
+_OF_NEWEST = (
+    *("submit", "submit_many", "store", "together", "put_together", "put_owned"),
+    *("handle", "queue_of", "request", "with_log", "wake"),
+)
+
 _encode = msgspec.json.Encoder().encode
 _abandoned: list[object] = []
 
@@ -119,6 +127,10 @@ class Client(TaskQueries, OwnedWrites):
     """Called before a client without ``cluster`` looks for one. Each may raise NoCluster: so a framework can keep
     its tests away from the real cluster."""
 
+    _of_dev: Client | None = None
+    """If `oncekeeper dev` has made the cluster: the client that does the work, and that handles refer to. Each
+    start of `dev` gets a new one, because in a new cluster the id of an old handle means another task."""
+
     def __init__(
         self,
         cluster: str | os.PathLike[str] | Cluster | None = None,
@@ -139,6 +151,23 @@ class Client(TaskQueries, OwnedWrites):
         self._watch = ClusterWatch(self.cluster)
         self._start()
         fork_safety.watch(self)
+        if self.cluster.is_of_dev and not isinstance(cluster, Cluster) and type(self) is Client:
+            self._of_dev = Client(self.cluster, timeout_s=timeout_s)
+            for name in _OF_NEWEST:
+                setattr(self, name, partial(self._call_newest, name))
+
+    def _call_newest(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._newest(), name)(*args, **kwargs)
+
+    def _newest(self) -> Client:
+        """Returns the client for the cluster that `dev` runs now; without `dev`, this one."""
+        if self._of_dev is None:
+            return self
+        if self.cluster.is_of_dev:
+            with suppress(NoCluster):  # `dev` does not run, and the old client refuses to submit
+                if (found := find_cluster(self.cluster.directory)).cluster_id != self._of_dev.cluster_id:
+                    self._of_dev, self.cluster = Client(found, timeout_s=self._timeout_s), found
+        return self._of_dev
 
     def _start(self) -> None:
         self._is_forking = False
@@ -190,6 +219,8 @@ class Client(TaskQueries, OwnedWrites):
     def close(self) -> None:
         """Closes files and connections. The client can still be used; it then opens them again."""
         fork_safety.check()
+        if self._of_dev is not None:
+            self._of_dev.close()
         with self._lock:
             for part in (self._committer, self._log, self._http):
                 if part is not None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper import App, OncekeeperError
+from oncekeeper import App, Client, OncekeeperError
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import DEV_MARK
 from oncekeeper.node.cluster.spawning import child_environment
@@ -185,6 +185,8 @@ def test_a_debugged_task_outlasts_its_time_and_a_save_and_a_program_outlasts_dev
     with TerminalDev(tmp_path, "mini.py") as dev:
         assert "/#/login/" in dev.shows("is ready")
         handle = task.submit(20, 22)
+        bare = Client(tmp_path / "oncekeeper-data")
+        old = bare.handle(handle.id)
         dev.shows("(Pdb 1) ")
         time.sleep(1)  # its whole time to run
         (tmp_path / "mini.py").write_text(APP)
@@ -195,12 +197,18 @@ def test_a_debugged_task_outlasts_its_time_and_a_save_and_a_program_outlasts_dev
         dev.shows("it returned 42")
         dev.shows("is ready")
         assert [each["ending"] for each in handle.why()["attempts"]] == ["done"]
+        assert old.result(60) == 42
     with pytest.raises(OncekeeperError):
         task.submit(0, 0)
     with TerminalDev(tmp_path, "mini", "--no-console") as dev:
         dev.shows("is ready")
         again = task.submit(1, 2)
         assert (again.id, again.result(60)) == ("1", 3)
+        assert bare.submit("mini.add", {"a": 2, "b": 3}).result(60) == 5
+        assert bare.handle("1").result(60) == 3
+        with pytest.raises(OncekeeperError):
+            old.status()  # its id means another task now
+    bare.close()
     app.client.close()
 
 
