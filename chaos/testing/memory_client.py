@@ -140,7 +140,7 @@ class InMemoryClient(Client):
             case "dead":
                 errors = [each.error for each in facts.attempts if each.error]
                 reason = errors[-1] if errors else facts.parked_reason
-                raise TaskFailed(f"task {text} is dead: {reason}")
+                raise TaskFailed(f"task {text} is a dead letter: {reason}")
             case "cancelled":
                 raise TaskCancelled(f"task {text} was cancelled before it started")
             case state:

@@ -298,7 +298,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAns
 
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
     returned; an executed task without a known result was settled by evidence, or its history is lost
-    (`note`). `error` is why it is dead.
+    (`note`). `error` is why it is a dead letter.
     """
     state = await lookup.wait_until_ended(node, id, query.wait_ms)
     answer = ResultAnswer(id_text(id), state, done=state in ("executed", "dead", "cancelled"))

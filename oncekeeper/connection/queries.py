@@ -179,7 +179,8 @@ class TaskQueries:
                 how = str(answer.get("error") or "it was cancelled").removeprefix("it ")
                 raise TaskCancelled(f"task {text} {how}")
             if state == "dead":
-                raise TaskFailed(f"task {text} is dead: {answer.get('error') or 'no reason was recorded'}")
+                reason = answer.get("error") or "no reason was recorded"
+                raise TaskFailed(f"task {text} is a dead letter: {reason}")
             if state != "executed" and handler and time.monotonic() >= quiet_until:
                 _log.warning(
                     "%s waits for task %s, which is %s. If all workers did so, none would be left for that task. "
