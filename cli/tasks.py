@@ -40,9 +40,12 @@ SEARCH_S = 10.0
 task_app = Typer(no_args_is_help=True)
 
 
-STATES = "waiting delayed blocked running executed dead-letter in-doubt cancelled dead suspect"
+STATES = (
+    "waiting delayed paused blocked running retrying executed dead-letter in-doubt cancelled dead suspect"
+)
 ShownState = StrEnum("ShownState", [(word, word) for word in STATES.split()])  # type: ignore[misc]
 ASKED_AS = {"dead-letter": "dead", "in-doubt": "suspect"}
+WITH_DUE = ("delayed", "retrying")
 IdArgument = Annotated[
     str,
     Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.", autocompletion=completion.ids()),
@@ -257,7 +260,7 @@ def list_tasks(
     more: dict[str, Any] = {"handler": handler, "error": error, "cause": cause}
     more |= {"since": _past("since", since), "until": _past("until", until)}
     if due_before is not None:
-        if wanted != "delayed":
+        if wanted not in WITH_DUE:
             raise BadUsage("--due-before goes with --state delayed")
         is_time = "-" in due_before or "T" in due_before
         delay, at = (None, due_before) if is_time else (due_before, None)
@@ -266,7 +269,7 @@ def list_tasks(
     if json:
         print_json(answer)
         return
-    print_tasks(answer["tasks"], *(("due",) if wanted == "delayed" else ()))
+    print_tasks(answer["tasks"], *(("due",) if wanted in WITH_DUE else ()))
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: tasks may be missing")
     if answer.get("next"):

@@ -18,14 +18,15 @@ from oncekeeper.node.operations.attempts import ASKED_MAX, AttemptsAnswer, own_a
 from oncekeeper.node.operations.search import search
 from oncekeeper.node.operations.search_history import own_page
 from oncekeeper.node.operations.texts import State, read_id
-from oncekeeper.node.operations.wanted_tasks import TasksAnswer, WantedTasks
+from oncekeeper.node.operations.wanted_tasks import PART_OF, TasksAnswer, WantedTasks
 
 
 class TasksQuery(LocalQuery):
     state: Annotated[
-        Literal["", State, "blocked"],
+        Literal["", State, "blocked", "paused", "retrying"],
         Meta(
-            description="only tasks that are in this state now; blocked: they wait, and a task before them failed"
+            description="only tasks that are in this state now. Waiting tasks are blocked if a task before them "
+            "failed, or else paused if their queue is; delayed ones are retrying if an attempt failed"
         ),
     ] = ""
     queue: Annotated[Text, Meta(description="only this queue")] = ""
@@ -55,6 +56,8 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
     while there is a `next`, even after an empty page.
     """
     wanted = msgspec.convert(query, WantedTasks, from_attributes=True)
+    if query.state in PART_OF:
+        wanted = msgspec.structs.replace(wanted, state=PART_OF[query.state], shown_as=query.state)
     if query.uncopied and not query.local:
         raise ApiError(400, "uncopied: needs local=1", "uncopied")
     if query.local:
@@ -64,6 +67,8 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
         same = {
             name: text for name, text in request.query.items() if name not in ("after", "local", "uncopied")
         }
+        if wanted.shown_as:
+            same["state"] = wanted.state  # nodes of earlier releases know only this word
         if uncopied:
             same["uncopied"] = "1"
         return str(request.rel_url.with_query({**same, "local": "1", "after": after}))

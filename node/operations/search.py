@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.dedup.ids import id_text, parse_id
+from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.message.envelope import decode_task
@@ -29,7 +29,7 @@ from oncekeeper.node.history.model import NoCursor
 from oncekeeper.node.operations.lookup import BROUGHT_BACK
 from oncekeeper.node.operations.search_decided import of_cancelled
 from oncekeeper.node.operations.search_history import PagePath, of_files, of_history
-from oncekeeper.node.operations.search_waiting import of_store_and_log
+from oncekeeper.node.operations.search_waiting import of_store_and_log, shown_state
 from oncekeeper.node.operations.suspects import find_suspects
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
@@ -65,14 +65,11 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
     else:
         rows, following = await of_store_and_log(node, wanted)
     for row in rows:
-        row.state_name = state_name(row.state_name or _shown_state(node, row))
+        row.state_name = row.state_name or shown_state(node.ledger, row)
+    rows = [row for row in rows if wanted.shown_as in ("", row.state_name)]
+    for row in rows:
+        row.state_name = state_name(row.state_name)
     return TasksAnswer(rows, following, sorted(silent), faults_of(silent))
-
-
-def _shown_state(node: NodeApi, row: TaskRow) -> str:
-    if row.state == "delayed" and node.ledger.describe(parse_id(row.id)).why == "retry":
-        return "retrying"
-    return "paused" if row.state == "waiting" and node.ledger.paused(row.queue or "") else row.state
 
 
 async def _of_suspects(node: NodeApi, wanted: WantedTasks) -> Found:

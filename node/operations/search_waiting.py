@@ -30,6 +30,7 @@ from oncekeeper.node.operations.delayed_tasks import (
 from oncekeeper.node.operations.lookup import true_due_ms
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, WantedTasks
+from oncekeeper.raft.ledger.ledger import Ledger
 
 LOOKED_AT_MAX = 20_000  # tasks of the log in one page
 LOOKED_AT_BYTES_MAX = 256 << 20  # of their bodies
@@ -44,7 +45,7 @@ _Stored = dict[int, RunMap[bool]]
 async def of_store_and_log(node: NodeApi, wanted: WantedTasks) -> Found:
     """Returns first the tasks in the store of delayed tasks: those with a due time in due order, then those
     without one. After them come the tasks in the log after the committed positions."""
-    if wanted.state == "running" and not node.ledger.counts().claimed:
+    if not _may_exist(node.ledger, wanted):
         return [], None
     found, following = await _page(node, wanted)
     rows = list({row.id: row for row in found}.values())
@@ -54,6 +55,21 @@ async def of_store_and_log(node: NodeApi, wanted: WantedTasks) -> Found:
             row = tried[task_id]
             row.error, row.attempt = row.error or failure.error, row.attempt or failure.attempt
     return rows, following
+
+
+def _may_exist(ledger: Ledger, wanted: WantedTasks) -> bool:
+    """False saves reading all open tasks."""
+    if wanted.shown_as == "paused":
+        return any(wanted.queue in ("", queue) for queue in ledger.paused_queues())
+    if wanted.shown_as == "retrying":
+        return ledger.counts().retrying > 0
+    return wanted.state != "running" or ledger.counts().claimed > 0
+
+
+def shown_state(ledger: Ledger, row: TaskRow) -> str:
+    if row.state == "delayed" and ledger.describe(parse_id(row.id)).why == "retry":
+        return "retrying"
+    return "paused" if row.state == "waiting" and ledger.paused(row.queue or "") else row.state
 
 
 def _was_tried(node: NodeApi, task_id: TaskId) -> bool:
@@ -80,7 +96,7 @@ async def _page(node: NodeApi, wanted: WantedTasks) -> Found:
 async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
     begin = parse_cursor(wanted.after)
     until_ms = (wanted.due_before or WHEN_RESUMED_MS - 1) if wanted.state == "delayed" else wall_ms()
-    takes_most = not (wanted.queue or wanted.handler or wanted.since or wanted.until)
+    takes_most = not (wanted.queue or wanted.handler or wanted.since or wanted.until or wanted.shown_as)
     if has_no_time(begin.after.due_ms):
         until_ms, takes_most = 2 * WHEN_RESUMED_MS, takes_most and wanted.state == "waiting"
     rows_max = wanted.limit + 1 if takes_most else ROWS_LOOKED_AT
@@ -112,6 +128,8 @@ def _matching(
     """Yields the wanted tasks of a batch, each with its position. ``row``: where the store has them, if it does."""
     if not (wanted.fits(batch.queue, batch.handler) and wanted.fits_time(batch.submitted_ms)):
         return
+    if wanted.shown_as == "paused" and not node.ledger.paused(batch.queue):
+        return
     blocked = blocked_by(node.ledger, batch, forgotten) if wanted.state in ("waiting", "blocked") else ""
     if wanted.state == "blocked" and not (blocked and wanted.fits_error(blocked)):
         return
@@ -121,6 +139,8 @@ def _matching(
         if state != ("waiting" if wanted.state == "blocked" else wanted.state):
             continue
         for at, task_id in enumerate(batch.ids.part(end - count, count), end - count):
+            if wanted.shown_as == "retrying" and node.ledger.describe(task_id).why != "retry":
+                continue
             due_ms = true_due_ms(node.ledger, task_id, stored_ms)
             if wanted.due_before and due_ms > wanted.due_before:
                 continue

@@ -12,6 +12,9 @@ from oncekeeper.node.history.model import (
     Cursor,
 )
 
+PART_OF = {"retrying": "delayed", "paused": "waiting"}
+"""States that people see, each with the state that its tasks have."""
+
 
 class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     """The fields mean the same as the parameters of ``GET /v1/tasks``. Times are milliseconds of the epoch."""
@@ -27,6 +30,8 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     limit: int
     after: str = ""
     uncopied: bool = False
+    shown_as: str = ""
+    """A key of PART_OF: only those tasks in ``state`` that people see under this name."""
 
     def fits(self, queue: str, handler: str) -> bool:
         return (not self.queue or queue == self.queue) and (not self.handler or handler == self.handler)
