@@ -12,11 +12,9 @@ from msgspec import Meta
 
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import delays_of, when_resumed
-from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, ask_all, fresh
-from oncekeeper.node.operations.backlog import COUNTED_MAX, Positions, positions_of
+from oncekeeper.node.operations.backlog import Positions, counted_max, positions_of, stored_of_paused
 from oncekeeper.node.operations.census import Budget, Census, take_census
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.queue_limits import known_queues, named_queues
@@ -119,7 +117,10 @@ async def _counted(node: NodeApi, now_ms: int) -> tuple[_Kept, dict[str, int]]:
         at = await node.with_log(positions_of)
         kept = await _census(node, at, now_ms)
         queues = () if kept.census.is_whole else node.ledger.paused_queues()
-        return kept, await node.with_log(lambda log: {name: _stored(log, name) for name in queues})
+        return kept, {
+            name: sum([await stored_of_paused(node, at, number, name) for number in at.untimed])
+            for name in queues
+        }
     except LogUnusable:
         return _nothing(now_ms), {}  # the node says elsewhere what is wrong with its log
 
@@ -129,7 +130,7 @@ async def _census(node: NodeApi, at: Positions, now_ms: int) -> _Kept:
         return _Kept(now_ms, await take_census(node, starts, BUDGET))
 
     starts = {number: at.committed.get(number, 0) for number in at.ends}
-    if sum(at.ends.values()) - sum(starts.values()) + sum(at.stored.values()) <= COUNTED_MAX:
+    if sum(at.ends.values()) - sum(starts.values()) + sum(at.stored.values()) <= counted_max(node):
         node.counts.census = None
         return await take()
     last: asyncio.Task[_Kept] | None = node.counts.census
@@ -144,11 +145,6 @@ def _is_recent(last: asyncio.Task[_Kept], now_ms: int) -> bool:
     at_ms, census = last.result()
     cost = census.entries if census.is_whole else BUDGET.entries
     return 0 <= now_ms - at_ms < cost * KEPT_MS_AN_ENTRY
-
-
-def _stored(log: TaskLog, queue: str) -> int:
-    delays, due_ms = delays_of(log), when_resumed(queue)
-    return sum(delays.untimed_counts(due_ms, due_ms + 1).values()) if delays is not None else 0
 
 
 async def meant_instead(node: NodeApi, queue: str) -> list[str] | None:

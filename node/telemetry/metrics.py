@@ -45,6 +45,8 @@ class NodeCounts:
         self.certificate_ends_s = 0  # epoch; 0: there is none
         self.disks: dict[str, str] = {}  # what is stored there, and a path on it
         self.oldest: tuple[int, dict[str, int]] = 0, {}  # see node/operations/oldest.py
+        self.untimed_shares: dict[tuple[int, int], tuple[float, float]] = {}  # see node/operations/backlog.py
+        self.pace = 0.0, 0, False  # see node/operations/backlog.py
         self.census: Any = None  # see node/operations/queues.py
         self._leader: str | None = None
         self._queues: set[str] = set()

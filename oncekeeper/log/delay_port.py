@@ -151,9 +151,9 @@ class DelayReads(Protocol):
         """Like ``counts``, but only for tasks without a due time (``has_no_time``)."""
         ...
 
-    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
-        """Like ``counts``, but only for the tasks without a due time whose numbers are from ``low_ms`` to
-        ``high_ms``. It looks at each of their rows."""
+    def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
+        """Returns how many tasks of a partition have no due time, but a number from ``low_ms`` to ``high_ms``.
+        It looks at each of their rows."""
         ...
 
 

@@ -249,13 +249,9 @@ def paused_counts(ask: Ask) -> dict[int, int]:
     return {~number: tasks for number, tasks in ask("SELECT * FROM delayed_counts WHERE partition < 0", ())}
 
 
-def untimed_counts(ask: Ask, low_ms: int, high_ms: int) -> dict[int, int]:
-    """Returns for each partition how many tasks have one of these numbers in place of a due time."""
-    return {
-        number: int(ask(_UNTIMED, (number, low_ms, high_ms))[0][0] or 0)
-        for number, tasks in paused_counts(ask).items()
-        if tasks
-    }
+def untimed_count(ask: Ask, partition: int, low_ms: int, high_ms: int) -> int:
+    """Returns how many tasks of a partition have one of these numbers in place of a due time."""
+    return int(ask(_UNTIMED, (partition, low_ms, high_ms))[0][0] or 0)
 
 
 def _near_until(now_ms: int) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -75,6 +76,23 @@ async def test_each_task_counts_once_wherever_it_waits(node: FakeNode, call: Cal
     shown = (await call.get("/v1/snapshot")).body
     assert [shown[f"tasks_{name}"] for name in ("waiting", "paused", "dependent", "delayed")] == [0, 3, 1, 1]
     assert sorted(await listed(call, "state=waiting")) == ["1", "3", "4", "5"]
+    assert sorted(await listed(call, "state=paused")) == ["1", "3", "4"]
+    assert await listed(call, "state=paused&queue=default") == []
+    node.settle(node.join(), one(3), Result.RETRY, 60_000)
+    assert sorted(await listed(call, "state=delayed")) == ["3", "6"]
+    assert await listed(call, "state=retrying") == ["3"]
+
+
+async def test_a_task_in_the_partitions_of_two_nodes_is_in_the_metrics_of_one(
+    node: FakeNode, call: Caller
+) -> None:
+    await call.post("/v1/tasks", TASK)
+    node.log.append([node.log.find(1)[0].batch])
+    counts = []
+    for place in node.log.find(1):
+        node.reports = {place.partition: PartitionStatus(place.partition, 0, 0)}
+        counts.append((await call.get("/v1/snapshot")).body["tasks_waiting"])
+    assert sorted(counts) == [0, 1]
 
 
 async def test_without_a_majority_tasks_that_have_ended_do_not_count_as_waiting(
@@ -103,6 +121,34 @@ async def test_numbers_say_so_if_there_are_too_many_tasks_to_count(
     status = (await call.get("/v1/status")).body
     assert (status["tasks"]["waiting"], status["tasks"]["delayed"]) == (6, 1)
     assert (status["paused"], status["dependent"], status["estimated"]) == (5, 1, True)
+
+
+async def test_a_busy_cluster_estimates_what_a_calm_one_counts(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "COUNTED_MAX_IF_BUSY", 2)
+    await call.post("/v1/tasks", {"tasks": [TASK] * 3})
+    node.reports = {p: PartitionStatus(p, 0, 0) for p in node.log.ends()}
+    for executed_since, is_estimated in ((1_000_000, True), (1, False)):
+        node.counts.pace = time.monotonic() - 1, -executed_since, False
+        status = (await call.get("/v1/status")).body
+        assert (status["tasks"]["waiting"], status["estimated"]) == (3, is_estimated)
+
+
+async def test_many_paused_tasks_are_not_counted_anew_for_each_request(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"COUNTED_MAX": 0, "KEPT_FROM": 0, "KEPT_S_A_TASK": 3600}.items():
+        monkeypatch.setattr(backlog, name, value)
+    await call.post("/v1/tasks", {"tasks": [MAIL] * 5})
+    await call.post("/v1/queues/mail/pause")
+    for number in range(1, 5):
+        store(node, number, when_resumed("mail"))
+    assert (await call.get("/v1/status")).body["paused"] == 4
+
+    store(node, 5, when_resumed("mail"))
+    monkeypatch.setattr(type(node.log.delays), "untimed_count", None)  # a call would fail
+    assert (await call.get("/v1/status")).body["paused"] == 5
 
 
 def test_tasks_of_a_resumed_queue_that_a_node_has_loaded_do_not_hide_the_delayed_ones() -> None:

@@ -442,6 +442,6 @@ class FollowedReads:
         self._be_current(decides=False)
         return self.ask(lambda file: file.paused_counts())
 
-    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
+    def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
         self._be_current(decides=False)
-        return self.ask(lambda file: file.untimed_counts(low_ms, high_ms))
+        return self.ask(lambda file: file.untimed_count(partition, low_ms, high_ms))

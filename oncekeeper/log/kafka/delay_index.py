@@ -503,8 +503,9 @@ class IndexReads(IndexFile):
     def paused_counts(self) -> dict[int, int]:
         return self._by_partition(rows_of.paused_counts(self._rows))
 
-    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
-        return self._by_partition(rows_of.untimed_counts(self._rows, low_ms, high_ms))
+    def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
+        slot = self._slot(partition)
+        return 0 if slot is None else rows_of.untimed_count(self._rows, slot, low_ms, high_ms)
 
     def _by_partition(self, found: dict[int, int]) -> dict[int, int]:
         return counted({self._partition(slot): tasks for slot, tasks in found.items()})

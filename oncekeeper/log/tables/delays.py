@@ -175,8 +175,8 @@ class TableDelays:
     def paused_counts(self) -> dict[int, int]:
         return counted(rows_of.paused_counts(self._log._rows))
 
-    def untimed_counts(self, low_ms: int, high_ms: int) -> dict[int, int]:
-        return counted(rows_of.untimed_counts(self._log._rows, low_ms, high_ms))
+    def untimed_count(self, partition: int, low_ms: int, high_ms: int) -> int:
+        return rows_of.untimed_count(self._log._rows, partition, low_ms, high_ms)
 
 
 def _near(rows: Sequence[Delayed]) -> Iterator[list[Delayed]]:
