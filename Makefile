@@ -126,7 +126,7 @@ nightly: $(STAMP) get-kafka get-oldest-kafka get-postgres ## three hours: many s
 	$(BIN)/python -m pytest -q -m nightly tests
 	ONCE_TEST_NEW_EXAMPLES=1 $(MAKE) unit property
 	ONCE_TEST_KAFKA=oldest $(BIN)/python -m pytest -q -m "" $(ON_OLDEST_KAFKA)
-	$(BIN)/python -m tests.applications --seed $$(date +%Y%m%d)00000 --minutes 60
+	$(BIN)/python -m tests.applications --seed $$(date +%Y%m%d)00000 --minutes 60 --searches 300
 	$(MAKE) postgres-tests
 	$(MAKE) celery-canvas
 	$(MAKE) fuzz

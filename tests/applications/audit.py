@@ -1,7 +1,7 @@
 """Says which tasks a cluster has at a quiet point, and what is true of each. It imports nothing of the product.
 
 The witness's lines say which tasks exist and how their runs ended, and the plan says for what the others wait. The
-state of a single id is the ledger's, which the model checks against the effects. No count and no list is used.
+state of a single id is the ledger's, which the model checks against the effects. No count is used.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.applications.facts import Facts, Run
+from tests.applications.facts import ENDED, Facts, Run
 from tests.applications.model import Verdict
-from tests.applications.plan import Application, Job
+from tests.applications.plan import DAY_S, Application, Job
 
 ERRORS = {"raised": "ValueError", "doubted": "InDoubt"}
 """By how a run has ended: a word of its error."""
@@ -33,6 +33,14 @@ class Audited:
     """Whether the histories surely have all its runs, with their errors, and no other attempts."""
     is_forgettable: bool = False
     """Whether the only record of its end may have been lost with a node."""
+    is_queue_paused: bool = False
+
+    @property
+    def shown_as(self) -> str:
+        """The name under which people see a waiting or delayed task, if it has a special one."""
+        if self.state == "waiting":
+            return "blocked" if self.waits_for == "failed" else "paused" if self.is_queue_paused else ""
+        return "retrying" if self.state == "delayed" and self.errors else ""
 
 
 def audit(
@@ -41,35 +49,60 @@ def audit(
     facts: Facts,
     paused: set[str],
     exists: Callable[[str], bool],
+    open_ids: Callable[[str], Mapping[str, str]],
 ) -> Iterator[Audited]:
-    """``exists`` is asked about tasks that may or may not be stored, because their owner is in doubt."""
+    """An owner that is in doubt, or was killed in the middle of its submits, may or may not have stored a task.
+    Only then the cluster is asked: ``exists`` about an id, and ``open_ids`` for a handler's tasks that have not
+    run, with their states, because the owner may have died before it wrote their ids down."""
     for app, verdict in zip(apps, verdicts, strict=True):
         waits, sure = {wait.id: wait for wait in verdict.waits}, set(verdict.ids)
+        states: dict[str, list[str]] = {}
+        unwritten = {job.name for job in _of_killed_owners(app, facts)}
         for job in app.jobs():
-            queue = job.queue or "default"
-            for task_id, n in _ids(job, facts).items():
+            queue, states[job.name] = job.queue or "default", []
+            before = [state for other in job.after for state in states[other.name]]
+            strays = open_ids(f"drawn.{job.name}") if job.name in unwritten else {}
+            for task_id, n in (dict.fromkeys(strays, 0) | _ids(job, facts)).items():
                 if task_id not in sure and not exists(task_id):
                     continue
-                state, wait, waits_for = facts.states.get(task_id, "waiting"), waits.get(task_id), ""
-                if state == "waiting" and wait is not None and wait.reason == "time":
+                state, waits_for = facts.states.get(task_id) or strays.get(task_id, "waiting"), ""
+                if task_id in sure:
+                    reason = waits[task_id].reason if task_id in waits else ""
+                else:
+                    reason = _reason_by_plan(job, before)
+                if state == "waiting" and reason == "time":
                     state = "delayed"
-                elif state == "waiting" and wait is not None and wait.reason == "tasks":
-                    has_failed = any(facts.states.get(each) in ("dead", "cancelled") for each in wait.before)
+                elif state == "waiting" and reason == "tasks":
+                    has_failed = "dead" in before or "cancelled" in before
                     waits_for = "failed" if has_failed and job.if_fails == "wait" else "tasks"
                 elif state == "waiting" and queue in paused:
                     waits_for = "queue"
+                states[job.name].append(state)
                 runs = [run for run in facts.tasks[job.name, n].runs if run.id == task_id]
                 is_forgettable = any(_is_near_kill(run, facts) for run in runs)
                 is_plain = job.worker != "pulled" and not (facts.kills or facts.dead or facts.has_lapses)
                 # After a commit with checks.sql, the task is executed whatever the handler raises.
                 is_recorded = is_plain and not (job.on_doubt == "sql" and job.mishap_is_late)
                 errors = tuple(ERRORS.get(run.how, "") for run in runs)
-                yield Audited(
-                    task_id, state, queue, f"drawn.{job.name}", waits_for, errors, is_recorded, is_forgettable
-                )
+                head = task_id, state, queue, f"drawn.{job.name}"
+                yield Audited(*head, waits_for, errors, is_recorded, is_forgettable, queue in paused)
 
 
-def _ids(job: Job, facts: Facts) -> Mapping[str, int]:
+def _of_killed_owners(app: Application, facts: Facts) -> Iterator[Job]:
+    for owner in app.jobs():
+        if any(not run.how for run in facts.tasks[owner.name, 0].runs):
+            yield from (job for step in owner.steps for job in step.jobs)
+
+
+def _reason_by_plan(job: Job, before: Sequence[str]) -> str:
+    """``before``: the states of the tasks that it comes after."""
+    if job.delay_s > DAY_S / 2:
+        return "time"
+    ends = ENDED if job.if_fails == "run" else ["executed"]
+    return "tasks" if any(state not in ends for state in before) else ""
+
+
+def _ids(job: Job, facts: Facts) -> dict[str, int]:
     submits = (ids for by, ids in facts.ids[job.name].items() if by not in ("undone", "rolled back"))
     found = {task_id: n for ids in submits for n, task_id in enumerate(ids)}
     return found | {run.id: n for n in range(job.count) for run in facts.tasks[job.name, n].runs}

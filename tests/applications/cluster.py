@@ -157,6 +157,17 @@ class Cluster(NodeProcesses):
             return False
         return True
 
+    def unstarted(self, handler: str) -> dict[str, str]:
+        """Returns the state of each task of this handler that waits, is delayed, or is cancelled."""
+        found: dict[str, str] = {}
+        for state in ("waiting", "delayed", "cancelled")[: 3 if self.is_indexed else 2]:
+            after = ""
+            while after is not None:
+                page = self.request("GET", f"/v1/tasks?state={state}&handler={handler}&after={after}")
+                found |= {row["id"]: state for row in page["tasks"]}
+                after = page["next"]
+        return found
+
     def end_in_history(self, task_id: str) -> str:
         """Returns how a task has ended, also if the ledger has forgotten it; empty if it has not."""
         try:

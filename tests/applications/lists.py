@@ -19,6 +19,7 @@ from tests.applications.counts import STATES
 from tests.applications.windows import Window
 
 FILTERS = ("queue", "handler", "error", "cause", "since", "until", "due_before")
+PARTS = ("blocked", "paused", "retrying")
 WORDS = ("ValueError", "InDoubt", "not registered")
 OUT_OF_ORDER_S = 5.0
 """A task is recorded when it is settled, so a slow node may record it after one that ended later."""
@@ -30,7 +31,7 @@ Row = dict[str, Any]
 def all_searches() -> list[tuple[str, tuple[str, ...]]]:
     """Returns each state with each combination of filters, the simplest first."""
     chosen = (some for count in range(len(FILTERS) + 1) for some in combinations(FILTERS, count))
-    return [(state, some) for some in chosen for state in ("", *STATES, "blocked")]
+    return [(state, some) for some in chosen for state in ("", *STATES, *PARTS)]
 
 
 def _seconds(text: str | None) -> float:
@@ -49,7 +50,7 @@ class Lists:
     def wrong(self, state: str, filters: Sequence[str]) -> Iterator[str]:
         """Yields what is wrong with one search."""
         query, word = self._query(state, filters)
-        is_refusable = "due_before" in query and (state != "delayed" or bool(word))
+        is_refusable = "due_before" in query and (state not in ("delayed", "retrying") or bool(word))
         is_refusable |= (
             state == "cancelled" and not self._is_indexed and bool({"queue", "handler"} & set(query))
         )
@@ -103,7 +104,7 @@ class Lists:
 
     @staticmethod
     def _is_in(task: Audited, state: str) -> bool:
-        return task.waits_for == "failed" if state == "blocked" else state in ("", task.state)
+        return state in ("", task.state, task.shown_as)
 
     def _bounds(self, state: str, query: Mapping[str, str], word: str) -> tuple[set[str], set[str]]:
         """Returns the tasks that the list must have and may have, if it asked for no time."""
@@ -153,7 +154,7 @@ class Lists:
                 oldest_s = min(oldest_s, _seconds(row["ended"]))
                 if _seconds(row["ended"]) > oldest_s + OUT_OF_ORDER_S:
                     yield f"is not newest first at task {row['id']}"
-        dues = [_seconds(row["due"]) for row in rows if state == "delayed" and not word]
+        dues = [_seconds(row["due"]) for row in rows if state in ("delayed", "retrying") and not word]
         if any(due > later + DRIFT_S for due, later in pairwise(dues)):
             yield "is not in the order of due times"
 
@@ -166,13 +167,12 @@ class Lists:
             return "has a task without a time"
         if word or not state:
             return ""  # its row shows one attempt
-        name = {"queue": "paused", "failed": "blocked"}.get(task.waits_for)
-        if name and row["state_name"] != name:
+        if task.shown_as != (row["state_name"] if row["state_name"] in PARTS else ""):
             return "does not say for what a task waits"
         has_failed = task.is_recorded and task.errors and task.errors[-1]
         if (
             has_failed
-            and state in ("delayed", "dead", "suspect")
+            and state in ("delayed", "retrying", "dead", "suspect")
             and task.errors[-1] not in (row["error"] or "")
         ):
             return "does not show an error"

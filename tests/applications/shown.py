@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from itertools import islice
 from random import Random
 
 from tests.applications import windows
@@ -12,22 +13,26 @@ from tests.applications.cluster import Cluster
 from tests.applications.counts import wrong_counts, wrong_metrics
 from tests.applications.lists import Lists, all_searches
 
-SIMPLEST = 27
+SIMPLEST = 33
 """The searches of each state without a filter, by queue and by handler. The API is always asked these."""
 COMPLAINTS_MAX = 30
 
 
 def wrongly_shown(
-    cluster: Cluster, tasks: Sequence[Audited], paused: set[str], handlers: set[str], searches: int, seed: int
+    cluster: Cluster,
+    tasks: Sequence[Audited],
+    paused: set[str],
+    handlers: set[str],
+    searches: int,
+    seed: int,
+    most: int,
 ) -> list[str]:
-    """``searches``: how many of all searches the API is asked. The other two windows get a tenth of that."""
-    found: list[str] = []
+    """``searches``: how many of all searches the API is asked. The other two windows get a tenth of that.
+    ``most``: it ends after so many complaints."""
     with ExitStack() as stack:
-        for complaint in _complaints(cluster, tasks, paused, handlers, searches, Random(seed), stack):
-            found.append(complaint)
-            if len(found) == COMPLAINTS_MAX:
-                break
-    return found
+        return list(
+            islice(_complaints(cluster, tasks, paused, handlers, searches, Random(seed), stack), most)
+        )
 
 
 def _complaints(
@@ -43,7 +48,7 @@ def _complaints(
         [cluster.request("GET", "/v1/snapshot", node=node) for node in cluster.names], tasks
     )
     every = all_searches()
-    chosen = every[:SIMPLEST] + random.sample(every[SIMPLEST:], min(searches, len(every)) - SIMPLEST)
+    chosen = every[:SIMPLEST] + random.sample(every[SIMPLEST:], max(0, min(searches, len(every)) - SIMPLEST))
     for name, ask, some in (
         ("API", windows.api(cluster), chosen),
         ("command line", windows.command_line(cluster), random.sample(chosen, len(chosen) // 10)),

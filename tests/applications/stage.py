@@ -30,7 +30,7 @@ from tests.applications.facts import ENDED, Facts
 from tests.applications.model import Verdict, Wait, judge
 from tests.applications.people import Over, User, cancel_stuck, pull, rule_on_held
 from tests.applications.plan import FORGETS_S, Application, World, draw
-from tests.applications.shown import wrongly_shown
+from tests.applications.shown import COMPLAINTS_MAX, wrongly_shown
 from tests.applications.source import PULLED_TTR_S, module_text, text_of
 from tests.applications.unseen import shown_by_attention, unseen
 from tests.applications.witness import TABLES, Witness
@@ -312,12 +312,16 @@ class _Stage:
         paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
         with self.lock:
             verdicts = [judge(app, self.facts) for app in self.apps]
-            tasks = [*audit(self.apps, verdicts, self.facts, paused, self.cluster.has_task), *extras]
+            asks = self.cluster.has_task, self.cluster.unstarted
+            tasks = [*audit(self.apps, verdicts, self.facts, paused, *asks), *extras]
         handlers = HANDLERS | {f"{MODULE}.{job.name}" for app in self.apps for job in app.jobs()}
-        wrong = wrongly_shown(self.cluster, tasks, paused, handlers, self.searches, self.apps[0].seed)
+        # While tasks may still move, the first difference ends the comparison, which is then done again.
+        is_final = began - news_at >= PATIENCE_S
+        seed, most = self.apps[0].seed, COMPLAINTS_MAX if is_final else 1
+        wrong = wrongly_shown(self.cluster, tasks, paused, handlers, self.searches, seed, most)
         self._look()
         self._ask_states()
-        if wrong and (self.news_at != news_at or began - news_at < PATIENCE_S):
+        if wrong and (self.news_at != news_at or not is_final):
             return False
         self.wrongly_shown += [f"{when}: {text}" for text in wrong]
         self.audited.update(task.waits_for or task.state for task in tasks)

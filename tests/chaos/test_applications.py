@@ -9,6 +9,7 @@ import pytest
 
 from tests.applications.counts import STATES
 from tests.applications.plan import WORLDS
+from tests.applications.shown import SIMPLEST
 from tests.applications.stage import ROUND_S_MAX, play
 from tests.support.postgres import running_postgres
 
@@ -18,9 +19,8 @@ from tests.support.postgres import running_postgres
 @pytest.mark.parametrize(
     ("world", "seeds", "searches"),
     [
-        ("kills", range(80, 140), 0),
-        ("no-outbox", range(40), 0),
-        pytest.param("calm", range(40), 50, marks=pytest.mark.nightly),
+        ("kills", range(80, 140), SIMPLEST),
+        ("no-outbox", range(40), SIMPLEST),
     ],
 )
 def test_drawn_applications_have_the_effects_that_the_model_expects(
@@ -31,6 +31,6 @@ def test_drawn_applications_have_the_effects_that_the_model_expects(
 
     assert not outcome.failures, "\n".join(map(str, outcome.failures))
     assert not outcome.wrongly_shown, "\n".join(outcome.wrongly_shown)
-    assert not searches or outcome.audited.keys() >= {*STATES, "queue", "tasks"}
+    assert outcome.audited.keys() >= {*STATES, "queue", "tasks"}
     assert outcome.effects > len(seeds)
     assert (outcome.node_faults > 0, outcome.crashes > 0) == (WORLDS[world].kills,) * 2
