@@ -54,8 +54,8 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     error: str = ""  # why the last look failed; the other fields are then from an earlier look
     tasks: dict[str, int] = {}
-    paused: int = 0  # a part of the waiting tasks, like ``blocked``
-    blocked: int = 0
+    paused: int = 0  # a part of the waiting tasks, like ``dependent``
+    dependent: int = 0
     estimated: bool = False  # the numbers of waiting and delayed tasks
     held: int = 0
     fresh: bool = True
@@ -151,7 +151,7 @@ class Watcher:
             tasks=status.tasks,
             # Nodes of earlier releases lack the fields that are read with ``get``.
             paused=raw.get("paused", 0),
-            blocked=raw.get("dependent", 0),
+            dependent=raw.get("dependent", 0),
             estimated=raw.get("estimated", False),
             faults=raw.get("faults", {}),
             queues_more=raw_queues.get("more", False),

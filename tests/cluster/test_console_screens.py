@@ -85,6 +85,7 @@ def test_a_tasks_page_begins_with_its_state_and_the_cause(shop: Shop, page: Page
         visit(page, f"task/{shop.tasks[name]}")
         expect(page.locator(".head .state")).to_have_text(state)
         expect(page.locator(".answer")).to_contain_text(cause)
+    expect(page.locator(".facts").first).to_contain_text(re.compile(r"Priority\s*0.*Time limit\s*\w"))
     page.locator(".answer").get_by_role("link", name=shop.tasks["dead"]).click()
     expect(page.locator(".head .state")).to_have_text("dead letter")
 
@@ -153,7 +154,7 @@ def test_the_overview_names_the_missing_key_and_a_node_its_host_and_version(page
 def test_counts_and_lists_tell_why_tasks_wait(shop: Shop, page: Page) -> None:
     visit(page, "")
     expect(page.locator(".numbers a").first).to_have_text(
-        re.compile(r"^33waitingincl. 30 paused, 1 blocked$")
+        re.compile(r"^33waitingincl. 30 paused, 1 after other tasks$")
     )
     visit(page, "queues")
     page.get_by_role("row").filter(has_text="paused").get_by_role("link", name="30", exact=True).click()

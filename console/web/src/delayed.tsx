@@ -17,9 +17,6 @@ const COLUMNS: Column<Row>[] = [
   { name: "Queue", by: (row) => row.queue },
 ];
 
-/** The ledger keeps the time of a retry, whatever a reschedule says. */
-const isFixed = (row: Row) => shownState(row) === "retrying" && "A retry cannot start before its delay is over.";
-
 export function Delayed() {
   const asked = useAsked(() => get<Page>("v1/tasks", { state: "delayed", limit: SHOWN }), "delayed", AGAIN_MS);
   const rows = asked.value?.tasks.filter((row) => row.due) ?? []; // the others wait for their next attempt
@@ -69,10 +66,10 @@ export function Delayed() {
                   <MoveTo row={row} move={move} />
                 ) : (
                   <>
-                    <Act not={isFixed(row)} onClick={() => setMoved(row.id)}>
+                    <Act onClick={() => setMoved(row.id)}>
                       Reschedule…
                     </Act>
-                    <Act not={isFixed(row)} onClick={() => run(row)}>
+                    <Act onClick={() => run(row)}>
                       Run now
                     </Act>
                     <Act onClick={() => cancel(row)}>

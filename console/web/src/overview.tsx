@@ -66,7 +66,9 @@ function outlook(): string {
 }
 
 function Numbers({ seen }: { seen: Picture }) {
-  const waitingFor = (["paused", "blocked"] as const).flatMap((why) => (seen[why] ? [`${number(seen[why])} ${why}`] : [])).join(", ");
+  const waitingFor = [seen.paused && `${number(seen.paused)} paused`, seen.dependent && `${number(seen.dependent)} after other tasks`]
+    .filter(Boolean)
+    .join(", ");
   return (
     <section class="numbers">
       {SHOWN.map((state) => {

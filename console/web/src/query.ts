@@ -52,8 +52,8 @@ export function stateOf({ state }: Words): string | undefined {
 /** The parameters of `GET /v1/tasks`. */
 export function params(words: Words): Record<string, string> {
   const state = stateOf(words);
-  if (state && ![...STATES, "blocked"].includes(state)) {
-    throw new Unclear("state: must be waiting, delayed, blocked, running, in-doubt, executed, dead-letter or cancelled");
+  if (state && ![...STATES, "blocked", "paused", "retrying"].includes(state)) {
+    throw new Unclear("state: must be waiting, delayed, paused, blocked, running, retrying, in-doubt, executed, dead-letter or cancelled");
   }
   const asked: Record<string, string> = {};
   for (const name of ["handler", "queue", "error", "cause"] as const) if (words[name]) asked[name] = words[name];

@@ -209,7 +209,7 @@ function Handlers() {
               {one.retries}
             </td>
             <td class="right" data-name="time limit">
-              {one.ttr_ms ? span(one.ttr_ms) : "none"}
+              {one.ttr_ms ? span(one.ttr_ms) : "no limit"}
             </td>
             <td class="right" data-name="average" title={`Of ${tasks(one.measured.tasks)} on one node`}>
               {one.measured.tasks ? span(one.measured.mean_ms) : <span class="faint">–</span>}

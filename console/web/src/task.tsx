@@ -7,7 +7,7 @@ import { NoteOn, useNotes } from "./notes";
 import { Act, At, Card, Copy, Fact, Json, Missing, shownState, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
 import { write } from "./query";
 import { act, cannotAct, go, reason, search, soon, tell } from "./state";
-import type { Attempt, LeftOut, Task } from "./types";
+import type { Attempt, Handler, LeftOut, Task } from "./types";
 import { ShortAnswer, Story } from "./why";
 
 const AGAIN_MS = 2000;
@@ -130,6 +130,11 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
 }
 
 function Facts({ task }: { task: Task }) {
+  // A task has its handler's priority and time limit, unless its submit named others.
+  const handlers = useAsked(() => get<{ handlers: Handler[] }>("v1/handlers"), "handlers");
+  const handler = handlers.value?.handlers.find((one) => one.name === task.handler);
+  const priority = task.priority ?? handler?.priority;
+  const ttrMs = task.ttr_ms || handler?.ttr_ms;
   return (
     <dl class="facts">
       <Fact name="ID">
@@ -143,7 +148,7 @@ function Facts({ task }: { task: Task }) {
           </a>
         </Fact>
       )}
-      {task.priority != null && <Fact name="Priority">{task.priority}</Fact>}
+      {priority != null && <Fact name="Priority">{priority}</Fact>}
       {task.submitted && (
         <Fact name="Submitted">
           <At at={task.submitted} />
@@ -155,7 +160,7 @@ function Facts({ task }: { task: Task }) {
           <At at={task.due} />
         </Fact>
       )}
-      {task.ttr_ms ? <Fact name="Time limit">{span(task.ttr_ms)}</Fact> : null}
+      {ttrMs != null && <Fact name="Time limit">{ttrMs ? span(ttrMs) : "no limit"}</Fact>}
     </dl>
   );
 }

@@ -64,7 +64,8 @@ export interface Limits {
 export interface Handler {
   name: string;
   queue: string;
-  ttr_ms: number;
+  ttr_ms: number; // 0: no limit
+  priority?: number;
   retries: number;
   on_doubt: "rerun" | "check" | "skip" | "hold";
   measured: { length: string; why: string; tasks: number; mean_ms: number; memory_bytes?: number | null };
@@ -121,8 +122,8 @@ export interface Picture extends Gathered {
   at_ms: number;
   error: string;
   tasks: Partial<Record<State, number>>;
-  paused: number; // a part of those that wait, like `blocked`
-  blocked: number;
+  paused: number; // a part of those that wait, like `dependent`
+  dependent: number; // they come after other tasks
   estimated: boolean; // the numbers of waiting and delayed tasks
   queues_more: boolean; // the queues may have more tasks than they show
   held: number;
