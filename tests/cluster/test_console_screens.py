@@ -163,7 +163,7 @@ def test_counts_and_lists_tell_why_tasks_wait(shop: Shop, page: Page) -> None:
     expect(page.locator(f"#row-{shop.tasks['retrying']}")).to_contain_text(re.compile("retrying.*refused by"))
     visit(page, "schedules")
     retrying = page.get_by_role("row").filter(has_text="retrying")
-    expect(retrying.get_by_role("button", name="Run now")).to_be_disabled()
+    expect(retrying.get_by_role("button", name="Run now")).to_be_enabled()
     visit(page, "suspects")
     for handler, cause in ("shop.charge", "the bank did not answer"), ("shop.refund", "died of SIGKILL"):
         expect(page.locator(".list header").filter(has_text=handler)).to_contain_text(cause)
