@@ -66,7 +66,7 @@ class Scripted:
         record = self.journal.put(Mode.RUN, 7, ids, len(bodies))
         assert record is not None
         self.states = record.states
-        work = Work(1, Mode.RUN, "t.act", ids, 7, 1, 0, tuple(bodies))
+        work = Work(1, Mode.RUN, "t.act", ids, 7, 1, INFO.ttr_ms, tuple(bodies))
         self.runner.run(Job(record.entry, record.states_at, work))
         return list(record.states)
 
@@ -190,8 +190,8 @@ def test_a_task_that_has_ended_gets_no_time_at_the_cost_of_the_next(tmp_path: Pa
         Context(), it.worker, it.reports.append,
     )  # fmt: skip
     it.run([b"", b""])
-    assert begun[1] == 2**60
-    assert begun[2] == begun[3] < 2**60
+    assert begun[1] == 2**60 - INFO.ttr_ms * 1_000_000
+    assert begun[2] == begun[3] < begun[1]
 
 
 def test_the_task_that_is_stopped_is_the_one_that_runs_and_not_one_that_was_left_in_doubt() -> None:
