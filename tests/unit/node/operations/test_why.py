@@ -307,3 +307,17 @@ def test_a_retry_that_a_recovery_has_put_in_doubt_says_why_nothing_clears_it() -
     told = story(facts("suspect", standing, events=(doubted,), recovery=(500, 510)))
     assert told[2].startswith("One attempt before attempt 2 did not succeed")
     assert "it waited for attempt 2, which may have been due. There is no evidence whether it ran" in told[3]
+
+
+@pytest.mark.parametrize(
+    ("by", "said"),
+    [
+        ("policy:rerun", "nobody knows whether it took effect, and it may run again."),
+        ("policy:skip", "it does not count as executed."),
+        ("check", "it had not taken effect, so it may run again."),
+    ],
+)
+def test_only_evidence_says_that_a_task_had_not_taken_effect(by: str, said: str) -> None:
+    ruling = event(431, EventKind.RESOLVED, fence=311, what="not executed", by=by)
+    told = story(msgspec.structs.replace(CASES["a plain success"][0], events=(ruling,)))
+    assert [line.rpartition("UTC: ")[2] for line in told if "settled the doubt" in line] == [said]
