@@ -10,6 +10,7 @@ WINDOW_S = 2.0
 FAILURES_MIN = 4  # in one window; the retries of a single bad task are fewer
 SUSPECT_FAILURES_MIN = 2  # the same for a handler that has just failed unusually often
 SHARE_MIN = 0.02  # of the tasks in one window
+SLOW_SHARE = 1 / 3  # of the slow tasks that still run
 WEIGHT_TASKS = 50  # a window with so many tasks moves the usual share half of the way
 FORGET_S = 60.0  # a handler that had no task for so long begins anew
 
@@ -43,10 +44,13 @@ class FailureWatch:
             found.tasks += tasks
             found.failed += failed
 
-    def look(self, now_s: float) -> bool:
-        """Returns whether some handler fails unusually often. Then the caller must call ``begin_anew``."""
+    def look(self, now_s: float, slow: int) -> bool:
+        """Returns whether some handler fails unusually often. Then the caller must call ``begin_anew``.
+
+        ``slow``: how many tasks have been running for some time without failing. Bad input fails long before they
+        end, so the tasks that have ended make its share look too large."""
         for handler, each in list(self._handlers.items()):
-            if each.are_unusual:
+            if each.are_unusual and (each.is_suspect or each.failed >= SLOW_SHARE * slow):
                 return True
             if each.is_suspect:
                 continue

@@ -8,11 +8,12 @@ overloaded database look like tasks that sleep. So the throttle changes its limi
   handler, so another mix of handlers does not look like overload.
 - **It tries half the limit if tasks have become much slower**, and keeps that if no fewer tasks finish. It also
   tries that once after it has grown without evidence.
-- **It halves the limit when tasks begin to fail**, pauses, and then grows in small steps. Each time that the
-  failures come back, the pause is twice as long. A handler that still fails at the lowest limit does not fail
-  because of load: its failures count as usual, and the former limit is back at once.
+- **It halves the limit when tasks begin to fail.** If that ends the failures, it is the ceiling for five minutes,
+  because each new try would fill the database again. Otherwise the throttle halves it again, pauses, and then grows
+  in small steps. A handler that still fails at the lowest limit does not fail because of load: its failures count
+  as usual, and the former limit is back at once.
 - **It grows without evidence if slow tasks fill the pool.** They may run for hours, or wait for tasks that need a
-  thread.
+  thread. It even passes the ceiling if none of them ends for a while, which doubles each time that failures return.
 
 Source: Jacobson, "Congestion Avoidance and Control", SIGCOMM 1988.
 """
@@ -34,6 +35,7 @@ AWAITED_S = 2.0  # the throttle does not wait for the ends of tasks that take lo
 TRIAL_S = 0.1  # the shortest time for which a limit is tried
 STEP, STEP_S = 1.25, 1.0  # how the limit grows after failures
 PAUSE_S, PAUSE_S_MAX = 5.0, 160.0
+CEILING_S = 300.0
 QUIET_S = 30.0  # after so long with a pool that is not full, the next burst begins as the first one did
 SURE_TASKS = 64  # so many tasks at least give a sure measurement
 MUCH_SLOWER = 3.0
@@ -64,7 +66,8 @@ class Throttle:
         self._most = most
         self.limit = self._start = min(ROOM_MIN, most)
         self._proven = self.limit  # the limit before the last growth
-        self._changed_s = self._full_s = self._slow_end_s = -math.inf
+        self._changed_s = self._full_s = -math.inf
+        self._moved_s = -math.inf  # when a slow task last ended, or the pool had room
         self._times: dict[str, Times] = {}  # of tasks that began under the present limit
         self._was_full = False  # while these tasks ran
         # The first tasks to end after a change are the quick ones, and have run beside those of the former limit.
@@ -82,6 +85,7 @@ class Throttle:
         self._failures = FailureWatch()
         self._failed_at = 0  # the limit at which tasks failed; 0: none is known
         self._uncut = 0  # the limit before the present series of cuts; 0: there is no such series
+        self._ceiling, self._ceiling_until_s = most, math.inf
 
     def ended(self, handler: str, began_s: float, done: int, failed: int, busy_s: float) -> None:
         """Tasks have ended, which took ``busy_s`` together. The first of them began at ``began_s``."""
@@ -90,7 +94,7 @@ class Throttle:
             return
         took_s = busy_s / (done + failed)
         if took_s > SLOW_S:
-            self._slow_end_s = max(self._slow_end_s, began_s + took_s)
+            self._moved_s = max(self._moved_s, began_s + took_s)
         if self._is_settled or began_s >= self._changed_s:
             times = self._times.get(handler) or self._times.setdefault(handler, Times())
             times.tasks += done
@@ -101,12 +105,16 @@ class Throttle:
         have been running for SLOW_S now."""
         if now_s - self._full_s > QUIET_S:
             self._forget_trouble()
-            self._change(now_s, max(self._start, min(self.limit, 2 * slow)))
+            self._change(now_s, max(min(self._start, self._ceiling), min(self.limit, 2 * slow)))
             self._full_s, self._is_guessed, self._needs_all = now_s, False, False
+        if now_s >= self._ceiling_until_s:
+            self._ceiling = self._most
         is_full = running >= USED_SHARE * self.limit
         if is_full:
             self._full_s, self._was_full = now_s, True
-        if self._failures.look(now_s):
+        else:
+            self._moved_s = now_s
+        if self._failures.look(now_s, slow):
             self._cut(now_s, running)
         elif is_full and self.limit < self._most and self._is_stalled(now_s, slow):
             self._needs_all |= self._before is not None and self._before.limit > self.limit
@@ -116,8 +124,10 @@ class Throttle:
             self._judge(now_s)
 
     def _is_stalled(self, now_s: float, slow: int) -> bool:
+        if self.limit >= self._ceiling and now_s - self._moved_s < max(PAUSE_S, self._pause_s):
+            return False
         is_patient = self._patience_s > SLOW_S
-        since_s = max(self._changed_s, self._slow_end_s) if is_patient else self._changed_s
+        since_s = max(self._changed_s, self._moved_s) if is_patient else self._changed_s
         return 3 * slow >= self.limit and now_s - since_s >= self._patience_s
 
     def _judge(self, now_s: float) -> None:
@@ -140,7 +150,7 @@ class Throttle:
             self._times, self._is_settled = {}, True
 
     def _may_hurry(self, now_s: float) -> bool:
-        may_grow = self._was_full and self.limit < self._most and now_s >= self._paused_until_s
+        may_grow = self._was_full and self.limit < self._ceiling and now_s >= self._paused_until_s
         return may_grow and not self._is_careful
 
     def _power(self, before: TriedLimit) -> float:
@@ -171,7 +181,7 @@ class Throttle:
         if may_change and is_doubted and self.limit > self._start:
             self._change(now_s, max(self._start, self.limit // 2))
             self._before, self._patience_s = trial, PAUSE_S
-        elif may_change and self.limit < self._most and not (is_slower and self.limit > self._start):
+        elif may_change and self.limit < self._ceiling and not (is_slower and self.limit > self._start):
             self._grow(now_s, self.limit)
             self._before, self._is_guessed = trial, False
             if longest_s < AWAITED_S or self._is_careful:
@@ -186,7 +196,8 @@ class Throttle:
         return busy_s / sum(times.tasks * took_s for times, took_s in known) if busy_s else 1.0
 
     def _grow(self, now_s: float, beyond: int) -> None:
-        self._change(now_s, min(self._most, math.ceil(beyond * (STEP if self._failed_at else 2))))
+        most = self._ceiling if self.limit < self._ceiling else self._most
+        self._change(now_s, min(most, math.ceil(beyond * (STEP if self._failed_at else 2))))
         self._proven, self._uncut = beyond, 0
         self._failures.acquit()
         if self._failed_at and self.limit > 1.5 * self._failed_at:
@@ -197,14 +208,18 @@ class Throttle:
         if is_in_vain:
             self._failures.excuse()
             self._change(now_s, self._uncut)
+            self._ceiling = self._most
             self._forget_trouble()
         elif running >= CROWD or self._failed_at:
             self._failures.suspect()
+            # Half of what worked, because other nodes and programs need their part of the service, too.
+            half = max(LIMIT_MIN, min(self._proven, max(running, CROWD)) // 2)
+            # If one cut has not helped, the cause may be bad input or an outage, which must not slow us for minutes.
+            self._ceiling, self._ceiling_until_s = self._most if self._uncut else half, now_s + CEILING_S
             if not self._uncut:
                 self._uncut, self._failed_at = self.limit, self.limit
                 self._pause(now_s)
-            # Half of what worked, because other nodes and programs need their part of the service, too.
-            self._change(now_s, max(LIMIT_MIN, min(self._proven, max(running, CROWD)) // 2))
+            self._change(now_s, half)
             self._paused_until_s, self._patience_s = now_s + self._pause_s, self._pause_s
         self._failures.begin_anew(now_s)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from oncekeeper.worker.throttle import LIMIT_MIN, SLOW_S, Throttle
+from oncekeeper.worker.throttle import CEILING_S, LIMIT_MIN, SLOW_S, Throttle
 
 MOST = 128
 TICK_S = 0.01
@@ -142,7 +142,28 @@ def test_the_limit_recovers_when_the_failures_have_ended() -> None:
     pool = Pool(connecting(0.1, 40))
     assert pool.run(3).limits[-1] < 40
     pool.make = sleeping(0.1)
-    assert pool.run(15).limits[-1] == MOST
+    assert pool.run(CEILING_S + 15).limits[-1] == MOST
+
+
+@pytest.mark.parametrize(("seconds", "connections"), [(0.5, 100), (3, 100), (3, 33), (3, 10)])
+def test_a_database_that_was_full_is_not_filled_again_for_minutes_not_even_by_the_next_burst(
+    seconds: float, connections: int
+) -> None:
+    pool = Pool(connecting(seconds, connections))
+    assert pool.run(5).failed
+    assert not pool.run(60).failed
+    pool.running, pool.ticks = [], pool.ticks + round(60 / TICK_S)
+    pool.throttle.look(pool.ticks * TICK_S, 0, 0)
+    assert not pool.run(60).failed
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_some_bad_input_does_not_throttle_long_tasks(seed: int) -> None:
+    pool = Pool(
+        lambda pool: Task("bad", TICK_S, True) if pool.random.random() < 0.1 else sleeping(30)(pool),
+        seed=seed,
+    )
+    assert pool.run(60).share(lambda limit: limit == MOST) > 0.75
 
 
 @pytest.mark.parametrize("seconds", [0.05, 1])
