@@ -125,6 +125,9 @@ class StallWatch:
         """Returns the stall that a task belongs to, if it is in memory here or is named as an example."""
         if not self._stuck_groups:
             return None
+        for process in self._at_work().frozen:
+            if task_id in process.tasks and (stall := self._stuck_groups.get(("frozen", process.pid))):
+                return stall
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
         # The example of "ttr" is not stuck: it has ended, or is tried again.
         stalls = (stall for stall in self._stuck_groups.values() if stall.cause != "ttr")
@@ -261,6 +264,15 @@ def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
 
 
 def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
+    for process in at_work.frozen:
+        handlers = tuple(sorted({handler for handler, _ in process.suspects}))
+        task = id_text(process.suspects[0][1])
+        which = f"task {task}" if len(process.suspects) == 1 else f"one of {len(process.suspects):,} tasks"
+        detail = (
+            f"Process {process.pid} stands still, because {process.how}: {which} of {', '.join(handlers)}"
+        )
+        stall = Stall("frozen", len(process.tasks), handlers, (), task, detail)
+        yield _Group(("frozen", process.pid), process.turn_ns, stall)
     for each in at_work.lengthy:
         task = id_text(each.task)
         detail = f"Task {task} has been running for {span_text(each.running_ms)}"

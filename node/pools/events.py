@@ -194,6 +194,16 @@ class OftenStopped(msgspec.Struct, frozen=True):
     ttr_ms: int
 
 
+class Frozen(msgspec.Struct, frozen=True):
+    """A process in which one task keeps the others from going on."""
+
+    pid: int
+    how: str
+    turn_ns: int  # when its event loop last ran
+    tasks: frozenset[TaskId]  # all that it has got, and not reported
+    suspects: tuple[tuple[str, TaskId], ...]  # the handlers and ids of those that may be the cause
+
+
 class AtWork(msgspec.Struct, frozen=True):
     handlers: frozenset[str] = frozenset()
     """The handlers with tasks that a worker or a program has got, and that are within their time-to-run. Also the
@@ -202,6 +212,7 @@ class AtWork(msgspec.Struct, frozen=True):
     """For each handler: the tasks that have outrun their time, and have not ended."""
     lengthy: tuple[Lengthy, ...] = ()
     often_stopped: tuple[OftenStopped, ...] = ()
+    frozen: tuple[Frozen, ...] = ()
 
 
 class PoolStats(msgspec.Struct, frozen=True):

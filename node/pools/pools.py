@@ -260,7 +260,8 @@ class WorkerPools:
         now_ns = time.clock_gettime_ns(BOOT_CLOCK)
         lengthy = tuple(self._run_times.lengthy(self._supervisor.all, now_ns))
         stopped = tuple(self._run_times.often_stopped(now_ns))
-        return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped)
+        frozen = tuple(filter(None, map(Slot.frozen, self._supervisor.all)))
+        return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen)
 
     def _outbox_process(self) -> WorkerProcess | None:
         ready = (slot.process for slot in self._supervisor.slots["io"] if slot.ready)

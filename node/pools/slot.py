@@ -16,6 +16,7 @@ from collections.abc import Iterator
 import msgspec
 
 from oncekeeper.context import TaskProgress
+from oncekeeper.node.pools.events import Frozen
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.worker.causes import cause_of_text
@@ -38,8 +39,12 @@ SILENT_NS = 5_000_000_000
 SILENT_COMPUTED_NS = 2_000_000_000
 """A process counts as silent if it has had no pulse for SILENT_NS, and has used this much processor time since.
 One that has used less may only be waiting for a processor."""
+MUTE_NS = 30_000_000_000
+"""After so long without a pulse it counts as silent in any case, because a library may also wait with the lock."""
 SLOW_NS = 1_000_000_000
 """A process that runs one task at a time counts as blocked if other tasks wait behind one that runs this long."""
+HOLDS_LOCK = "one of its tasks holds Python's interpreter lock"
+BLOCKS_LOOP = "one of its async tasks blocks the event loop"
 UNTOLD, TOLD, RELEASED = 0, 1, 2
 _RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
 
@@ -123,6 +128,7 @@ class Slot:
         self.is_shared = kind in ("io", COMPUTING)  # whether several tasks run in its process at once
         self.room_min = 1 if kind in (COMPUTING, APART) else ROOM_MIN
         self.was_held_up = False  # whether a task has kept the others in its process from going on
+        self.held_up_by = ""  # how one did that at the last look; "": none did
         self.is_spare = False  # its process was told to end, because it is not needed
         self.journal = journal
         self.process: WorkerProcess | None = None
@@ -168,6 +174,26 @@ class Slot:
             if not handed.work.ttr_ms and position >= 0 and position not in handed.timed_out:
                 yield handed, position, started_ns
 
+    def frozen(self) -> Frozen | None:
+        """Returns the tasks of the process, if one of them keeps others from going on."""
+        if self.process is None or not self.held_up_by or self.tasks < 2:
+            return None
+        suspects = [
+            (handed.work.handler, task)
+            for _, _, handed, named in self._running()
+            if (handed.is_on_loop or self.held_up_by == HOLDS_LOCK) and (at := handed.running_at(named)) >= 0
+            for task in handed.work.ids.part(at, 1)
+        ]
+        if not suspects:
+            return None
+        tasks = frozenset(
+            task
+            for handed in self.handed.values()
+            for task, told in zip(handed.work.ids, handed.told, strict=False)
+            if told == UNTOLD
+        )
+        return Frozen(self.process.pid, self.held_up_by, self.journal.pulse[2], tasks, tuple(suspects))
+
     def look(self, now_ns: int) -> Look:
         """Finds the running tasks, and marks those that have exceeded their time-to-run."""
         found = Look()
@@ -196,13 +222,16 @@ class Slot:
         beat_ns, _, turn_ns = self.journal.pulse
         found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - turn_ns > SILENT_NS
         found.in_vain = found.in_time if found.is_silent else on_loop if found.is_stalled else 0
-        self.was_held_up |= found.is_silent or found.is_stalled
+        self.held_up_by = HOLDS_LOCK if found.is_silent else BLOCKS_LOOP if found.is_stalled else ""
+        self.was_held_up |= bool(self.held_up_by)
         return found
 
     def _is_silent(self, now_ns: int) -> bool:
         beat_ns, computed_ns, _ = self.journal.pulse
         if not beat_ns or now_ns - beat_ns < SILENT_NS or self.process is None:
             return False  # 0: a program that is not ours, which has no pulse
+        if now_ns - beat_ns > MUTE_NS:
+            return True
         try:
             clock = ~self.process.pid << 3 | 2  # clock_getcpuclockid(3) of Linux, for another process
             return time.clock_gettime_ns(clock) - computed_ns > SILENT_COMPUTED_NS

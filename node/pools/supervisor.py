@@ -303,7 +303,7 @@ class WorkerSupervisor:
         slot.is_spare = False
         slot.retiring = False
         slot.quiet_looks = 0
-        slot.was_held_up = False
+        slot.was_held_up, slot.held_up_by = False, ""
         slot.room = min(slot.room_min, self._settings.io_threads)
         slot.greeted = False
         slot.memory = None

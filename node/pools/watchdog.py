@@ -106,10 +106,9 @@ class WorkerWatchdog:
         # If the process was killed and is still here, its reaper waits for a program that cannot be killed (it
         # runs under sudo, or hangs in the kernel).
         slot.ailing = slot.ailing or process.killed_why
-        if found.is_silent and slot.tasks > 1:
-            slot.ailing = slot.ailing or "one of its tasks holds Python's interpreter lock"
-        if found.is_stalled and slot.tasks > 1:
-            slot.ailing = slot.ailing or "one of its async tasks blocks the event loop"
+        # A task that is handed over cannot be taken back, and behind one without a time limit it might never start.
+        if slot.held_up_by and (slot.tasks > 1 or any(slot.without_limit())):
+            slot.ailing = slot.ailing or slot.held_up_by
         if found.is_blocked:
             slot.ailing = slot.ailing or "other tasks wait behind a slow one"
         hung = sum(handed.hung() for handed in slot.handed.values())

@@ -37,6 +37,11 @@ CAUSES: Final = {
     "worker": Advice(
         "Tasks are claimed, and no worker takes them", "The node's log tells why no worker starts."
     ),
+    "frozen": Advice(
+        "A task holds up the others in its worker process",
+        "Stop it with `oncekeeper task cancel ID --running`, or kill the process; the other tasks that run in it are "
+        "then in doubt. Give its handler `isolate=True`, or a `ttr`.",
+    ),
     "overdue": Advice(
         "Tasks have outrun their time, and do not end",
         "They keep their places under limits until their worker has ended.",

@@ -19,7 +19,7 @@ from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.operations import blocked
 from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.operations.stalls import StallWatch
-from oncekeeper.node.pools.events import AtWork, Lengthy
+from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
@@ -148,6 +148,23 @@ def test_a_task_that_runs_far_longer_than_usual_is_shown_unless_it_reports_progr
     assert one.after() == []
     one.at_work = lambda: at_work(7)
     assert one.after() == [("lengthy", 1)]
+
+
+def test_tasks_in_a_process_that_stands_still_are_shown_unless_it_goes_on(one: Watched) -> None:
+    cause, behind = one.world.submit("pay", 2)
+    turns = itertools.count()
+
+    def at_work(turn_ns: int) -> AtWork:
+        frozen = Frozen(812, "it blocks", turn_ns, frozenset({cause, behind}), (("pay", cause),))
+        return AtWork(frozenset({"pay"}), frozen=(frozen,))
+
+    one.at_work = lambda: at_work(next(turns))
+    assert one.after() == []
+    one.at_work = lambda: at_work(-1)
+    assert one.after() == [("frozen", 2)]
+    stall = one.watch.stall_of(behind)
+    assert stall is not None
+    assert stall.detail == f"Process 812 stands still, because it blocks: task {cause} of pay"
 
 
 def test_a_log_that_cannot_be_read_is_the_only_cause(one: Watched, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,136 @@
+"""Tasks without a time limit, when their worker is replaced, and when they hold it up."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually_async
+from oncekeeper.node.pools import slot
+from oncekeeper.node.pools.events import WorkerStarted
+from oncekeeper.worker.messages import Ended
+from tests.support.worker_pool import Bench, bench, body, is_running, lines
+
+APP = """
+import ctypes, os, time
+from pathlib import Path
+
+from oncekeeper import App
+
+app = App("t", ttr="none")
+HERE, KEPT = Path(__file__).parent, []
+
+
+def begin(name):
+    with open(HERE / name, "a") as file:
+        print(os.getpid(), file=file)
+
+
+@app.task
+def export(name: str) -> None:
+    begin(name)
+    while not (HERE / "go").exists():
+        time.sleep(0.01)
+
+
+@app.task
+def leak() -> None:
+    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    KEPT.append(b"x" * ((380 << 20) - pages * os.sysconf("SC_PAGE_SIZE")))
+
+
+@app.task
+def hold_lock() -> None:
+    begin("held")
+    ctypes.PyDLL(None).sleep(3600)
+
+
+@app.task
+async def block_loop() -> None:
+    begin("held")
+    time.sleep(3600)
+
+
+@app.task
+def quick() -> None:
+    begin("quick")
+"""
+
+
+def write_app(folder: Path) -> dict:
+    (folder / "t.py").write_text(APP)
+    return {"app": "t:app", "app_dir": folder, "io_workers": 1}
+
+
+def started(it: Bench) -> int:
+    return sum(isinstance(event, WorkerStarted) for event in it.events)
+
+
+@pytest.mark.parametrize("why", ["deploy", pytest.param("memory", marks=pytest.mark.nightly)])
+async def test_a_worker_that_is_replaced_finishes_its_task_or_is_stopped_by_a_cancel(
+    tmp_path: Path, why: str
+) -> None:
+    async with bench(tmp_path / "work", memory_bytes_max=400 << 20, **write_app(tmp_path)) as it:
+        kept = it.submit("t.export", [body(name="kept")], start=1)
+        cancelled = it.submit("t.export", [body(name="cancelled")], start=2)
+        await eventually_async("both run", lambda: lines(tmp_path / "kept") and lines(tmp_path / "cancelled"))
+        if why == "deploy":
+            (code := tmp_path / "code").mkdir()
+            shutil.copy(tmp_path / "t.py", code)
+            await it.pools.change(str(code))
+        else:
+            assert await it.states("t.leak", body()) == [Ended.DONE]
+        await eventually_async("another worker has started", lambda: started(it) == 2)
+        assert await it.states("t.quick", body()) == [Ended.DONE]
+        it.pools.stop_task(2)
+        assert [end.ended for end in await it.ends(cancelled, 1)] == [Ended.TIMED_OUT]
+        assert kept not in it.ended
+        (tmp_path / "go").touch()
+        assert [end.ended for end in await it.ends(kept, 1)] == [Ended.DONE]
+        (pid,) = lines(tmp_path / "kept")
+        await eventually_async("the former worker has ended", lambda: not is_running(int(pid)))
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot, "SILENT_NS", 1_000_000_000)
+    monkeypatch.setattr(slot, "MUTE_NS", 2_000_000_000)
+
+
+@pytest.mark.parametrize(
+    ("handler", "how", "remedy"),
+    [
+        ("t.hold_lock", slot.HOLDS_LOCK, "cancel"),
+        pytest.param("t.block_loop", slot.BLOCKS_LOOP, "cancel", marks=pytest.mark.nightly),
+        pytest.param("t.hold_lock", slot.HOLDS_LOCK, "kill", marks=pytest.mark.nightly),
+    ],
+)
+async def test_tasks_behind_one_that_holds_up_its_process_are_named_until_a_person_ends_it(
+    tmp_path: Path, impatient: None, handler: str, how: str, remedy: str
+) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path)) as it:
+        it.submit(handler, [body()], start=7)
+        await eventually_async("it holds up its process", lambda: lines(tmp_path / "held"))
+        behind = it.submit("t.quick", [body()], start=8)
+        await eventually_async("the node has seen it", lambda: it.pools.at_work().frozen)
+        (frozen,) = it.pools.at_work().frozen
+        assert (frozen.how, frozen.tasks, frozen.suspects) == (how, {7, 8}, ((handler, 7),))
+        if remedy == "cancel":
+            it.pools.stop_task(7)
+        else:
+            os.kill(frozen.pid, signal.SIGKILL)
+        assert [end.ended for end in await it.ends(behind, 1)] == [Ended.NOT_STARTED]
+        assert (it.pools.at_work().frozen, lines(tmp_path / "quick")) == ((), [])
+
+
+@pytest.mark.nightly
+async def test_a_process_that_one_task_holds_up_gets_no_other_task(tmp_path: Path, impatient: None) -> None:
+    async with bench(tmp_path / "work", **write_app(tmp_path)) as it:
+        it.submit("t.hold_lock", [body()])
+        await eventually_async("another worker has started", lambda: started(it) == 2)
+        assert await it.states("t.quick", body()) == [Ended.DONE]
+        assert it.pools.at_work().frozen == ()
