@@ -97,6 +97,7 @@ def _handler(job: Job) -> Iterator[str]:
     options = [f"on_doubt={on_doubt}", *WORKERS.get(job.worker, []), *_limits(job.concurrency, job.rate)]
     for option, is_set in (
         (f"ttr={PULLED_TTR_S}", job.worker == "pulled"),
+        ('ttr="none"', job.worker != "pulled" and job.name[-1] in "13579"),  # names end with the seed
         (f'queue="{job.queue}"', job.queue),
         (f"retries={job.retries}", job.retries != 5),
         (f"expires={job.expires_s}", job.expires_s),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -9,11 +11,23 @@ import pytest
 from oncekeeper import Client, Refused, TaskFailed
 from oncekeeper.connection.discovery import Cluster, role_token
 from oncekeeper.log.plugins import plugin_of
+from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
+from tests.support.real_postgres import log_url
+
+APP = "tests.support.urgent_app:app"
 
 
-def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app="tests.support.urgent_app:app") as cluster:
+@pytest.mark.parametrize("log", ["embedded", pytest.param("sealed postgresql", marks=pytest.mark.nightly)])
+def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path, log: str) -> None:
+    with ExitStack() as stack:
+        settings: dict[str, object] = {}
+        if log != "embedded":
+            (keys := tmp_path / "keys").write_text(os.urandom(32).hex())
+            keys.chmod(0o600)
+            url = log_url(stack.enter_context(running_postgres()))
+            settings = {"log": url, "encryption_keys": f"file:{keys}"}
+        cluster = stack.enter_context(RealCluster(tmp_path, nodes=1, app=APP, log_settings=settings))
         address = cluster.client.cluster.log
         assert address is not None
         plugin_of(address.url).open(address, create=True).close()

@@ -19,8 +19,9 @@ from oncekeeper import App, current_task
 HERE = Path(__file__).parent
 HAS_ALL = not (HERE / "first-release").exists()
 URGENT = {"priority": 5} if hasattr(oncekeeper, "TaskInfo") else {}  # nodes of every release must run these
+ENDLESS = {"ttr": "none"} if hasattr(App, "thread_stop") else {}  # new workers tell it to old nodes, too
 engine = create_engine(f"sqlite:///{HERE / 'shop.db'}", connect_args={"timeout": 60})
-app = App("shop", **({"outbox": engine} if HAS_ALL else {}))
+app = App("shop", **({"outbox": engine} if HAS_ALL else {}), **ENDLESS)
 
 
 def note(file: str, *lines: str) -> None:

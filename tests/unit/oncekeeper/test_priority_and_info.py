@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from oncekeeper import App, InvalidTask, UnknownTask
+from oncekeeper import App, InDoubt, InvalidTask, UnknownTask, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.task_info import error_class
 from oncekeeper.worker.failures import one_line, short_trace
@@ -147,3 +147,21 @@ def test_the_full_path_of_an_errors_class_is_found(error: Exception) -> None:
 
 def test_a_failure_without_an_exception_has_no_class() -> None:
     assert error_class("the worker was killed", "") is None
+
+
+def test_the_test_kit_runs_and_checks_tasks_without_a_time_limit() -> None:
+    app, limits = App("shop", ttr="none", on_doubt="check"), list[int]()
+
+    @app.task
+    def export() -> None:
+        current_task().extend("1h")
+        limits.append(current_task().ttr_ms)
+        if len(limits) == 1:
+            raise InDoubt("the bank did not answer")
+
+    export.check(lambda: False)
+    with InMemoryCluster(nodes=1) as cluster:
+        cluster.use(app)
+        handle = export.submit()
+        cluster.run_until_idle()
+        assert (handle.status(), limits) == ("executed", [0, 0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -30,6 +31,7 @@ from oncekeeper.message.envelope import (
     TTR_MS_MAX,
     Message,
     TaskBatch,
+    batch_of,
     batches_of,
     decode_batch,
     decode_single,
@@ -346,6 +348,16 @@ def test_a_priority_is_stored_without_a_new_field_or_version(priority: int, stat
     assert json.loads(encode_task(task)) == json.loads(encode_task(plain)) | changed
     assert decode_task(encode_task(task)) == decode_batch(encode_batch(task)) == task
     assert decode_single(encode_batch(task)) == task
+
+
+def test_no_text_of_a_submitter_changes_or_cuts_off_a_priority() -> None:
+    pieces = ["", "\tpriority=9", "\ttracestate=priority=8", "\t", "x" * 988, "0" * 2000]
+    for texts, priority in itertools.product(itertools.product(pieces, repeat=3), (None, -100)):
+        given = GOOD | {"submitted_by": "".join(texts), "priority": priority}
+        message = validate_message(json.dumps(given).encode())
+        assert priority in (None, message.priority)
+        stored = decode_task(encode_task(batch_of([message])))
+        assert (stored.priority, stored.tracestate) == (message.priority, message.tracestate), texts
 
 
 @pytest.mark.parametrize("text", ["", "101", "-0", "01", "1.5", "high"])
