@@ -214,7 +214,7 @@ class Throttle:
             self._failures.suspect()
             # Half of what worked, because other nodes and programs need their part of the service, too.
             half = max(LIMIT_MIN, min(self._proven, max(running, CROWD)) // 2)
-            # If one cut has not helped, the cause may be bad input or an outage, which must not slow us for minutes.
+            # If one cut has not helped, the cause may be bad input or an outage. Neither needs a ceiling.
             self._ceiling, self._ceiling_until_s = self._most if self._uncut else half, now_s + CEILING_S
             if not self._uncut:
                 self._uncut, self._failed_at = self.limit, self.limit

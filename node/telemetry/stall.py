@@ -39,8 +39,8 @@ CAUSES: Final = {
     ),
     "frozen": Advice(
         "A task holds up the others in its worker process",
-        "Stop it with `oncekeeper task cancel ID --running`, or kill the process; the other tasks that run in it are "
-        "then in doubt. Give its handler `isolate=True`, or a `ttr`.",
+        "Stop it with `oncekeeper task cancel ID --running`, or kill the process; the other tasks that run in it "
+        "are then in doubt. Give its handler `isolate=True`, or a `ttr`.",
     ),
     "overdue": Advice(
         "Tasks have outrun their time, and do not end",

@@ -50,9 +50,11 @@ def test_a_node_that_stops_waits_for_them_and_leaves_the_rest_in_doubt(tmp_path:
             assert stopping.returncode == 0
             if how == "down":
                 oncekeeper(tmp_path, "cluster", "up", "--detach")
-            wanted = ["cancelled", "suspect", "executed"]
+            wanted = ["suspect", "suspect", "executed"]
             eventually("all have ended", lambda: [handle.status() for handle in handles] == wanted)
-            assert "the node stopped" in str(oncekeeper(tmp_path, "why", handles[1].id)["summary"])
+            stories = [str(oncekeeper(tmp_path, "why", handle.id)["story"]) for handle in handles]
+            assert "stopped while it ran" in stories[0]
+            assert "the node stopped" in stories[1]
     finally:
         oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
     assert sorted(lines(tmp_path / "effects")) == sorted(names)
