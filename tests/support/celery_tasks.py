@@ -265,9 +265,17 @@ def survives_kills_and_revokes(shop: Shop) -> None:
     eventually("both run", lambda: shop.effects("errback") and shop.effects("revoked"))
     waiting.revoke(terminate=True)
     eventually("it is revoked", lambda: waiting.state == "REVOKED")
+    shop.set("trap after ruled")
+    (shop.held.s(name="ruled") | shop.held.s(name="ruled-next")).delay()
+    doubt = eventually(
+        "it is in doubt", lambda: next(shop.client.tasks("suspect", handler="celery.held"), None)
+    )
+    shop.client.request("POST", "/v1/suspects/rule", json={"ids": [doubt["id"]], "verdict": "executed"})
+    eventually("its chain goes on", lambda: shop.effects("ruled-next"))
     shop.command("wait", "--idle", "--timeout", "60")
     counts = {name: len(shop.effects(name)) for name in ("first", "member", "last", "failing", "errback")}
     assert counts == {"first": 2, "member": 2, "last": 1, "failing": 2, "errback": 1}
+    assert (shop.effects("ruled"), shop.effects("ruled-next")) == (["[]"], ["[None]"])
 
 
 if HOME in os.environ:
