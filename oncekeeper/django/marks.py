@@ -36,7 +36,9 @@ CHECK_WAIT_MS = 10_000  # for a transaction that is still open; then the node as
 OUTAGE_S_MAX = 60.0
 """How long a task waits for a connection before it fails. Otherwise a short restart of the database would turn all
 waiting tasks into dead letters, as fast as the workers can take them."""
-_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\b", re.IGNORECASE)
+_WRITE = re.compile(
+    r"\s*(WITH\b.*?[()]\s*)?(INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\s+[^\s(]", re.IGNORECASE | re.DOTALL
+)
 
 _log = logging.getLogger("oncekeeper.checks")
 

@@ -5,6 +5,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from asgiref.sync import async_to_sync
 from django.db import IntegrityError, connection, transaction
 
 from oncekeeper import checks, current_task
@@ -37,6 +38,10 @@ def fails() -> None:
     raise ValueError("as told")
 
 
+async def on_a_loop():
+    notify.submit("never, from a loop")
+
+
 @task
 def parent(raises: bool = False) -> None:
     notify.submit("with the handler")
@@ -44,6 +49,7 @@ def parent(raises: bool = False) -> None:
         notify.submit("with the commit")
     with suppress(KeyError), transaction.atomic():
         notify.submit("never")
+        async_to_sync(on_a_loop)()
         raise KeyError
     if raises:
         raise ValueError("as told")

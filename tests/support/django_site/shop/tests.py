@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 
 from oncekeeper import (
@@ -46,7 +46,12 @@ def tick() -> None:
 
 
 @task(on_doubt=checks.django())
-def writes_elsewhere() -> None:
+def writes_elsewhere(sql: str = "") -> None:
+    with connections["other"].cursor() as cursor:
+        cursor.execute("WITH a AS (SELECT (REPLACE ('a', 'a', 'b'))) SELECT * FROM a")
+        if sql:
+            cursor.execute(sql)
+            return
     Effect.objects.using("other").create(text="twice?")
 
 
@@ -187,6 +192,8 @@ class InEachKindOfTest:
             TaskFailed, "writes to the database 'other', which does not have its mark"
         ):
             run_tasks()
+        writes_elsewhere.submit("WITH a AS (SELECT 'twice?')\nINSERT INTO shop_effect (text) SELECT * FROM a")
+        run_tasks(may_fail=True)
         assert effects("other") == ["other"]
 
     def test_the_cluster_in_memory_runs_a_crashed_task_once(self):
