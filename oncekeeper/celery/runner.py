@@ -23,7 +23,6 @@ from celery.app import trace
 from celery.app.task import Context
 from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
-from celery.utils.saferepr import saferepr
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 from kombu.exceptions import EncodeError, KombuError
@@ -184,7 +183,9 @@ class TaskRunner:
             is_plain = result is None or type(result) in (bool, int)
             return None if request.ignore_result else result if is_plain else text
         if ending.state in (states.RETRY, states.IGNORED):
-            return f"{ending.state.lower()}: {saferepr(ending.retval)}"
+            # Without the error's text, which may quote arguments: every submitter may read results.
+            cause = getattr(ending.retval, "exc", None) or ending.retval
+            return f"{ending.state.lower()}: {type(getattr(cause, 'exc', None) or cause).__name__}"
         if attempt.is_requeued:
             return "rejected, and sent again"
         raise ending.retval

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import re
+import sys
+import traceback
 from typing import Any
 
 from celery import signals
+from celery.beat import Service
 from celery.worker import WorkController
 from kombu.transport import base
 
 from oncekeeper.celery.channel import NO_WORKER, CeleryChannel
 from oncekeeper.celery.clients import SCHEME, UNREACHED
+
+_NO_BEAT = (
+    f"`celery beat` cannot use the broker {SCHEME}. Oncekeeper's nodes send the periodic tasks, "
+    "so each would run twice"
+)
 
 
 class CeleryTransport(base.Transport):
@@ -23,6 +31,10 @@ class CeleryTransport(base.Transport):
     consuming: CeleryChannel | None = None
 
     def establish_connection(self) -> CeleryTransport:
+        # `celery -q beat` imports this module too late for ``beat_init``, and does not print a SystemExit.
+        if any(frame.f_code is Service.start.__code__ for frame, _ in traceback.walk_stack(None)):
+            print(_NO_BEAT, file=sys.stderr)
+            raise SystemExit(1)
         return self
 
     def close_connection(self, connection: CeleryTransport) -> None:
@@ -52,7 +64,4 @@ def _refuse_worker(sender: object = None, **_: Any) -> None:
 @signals.beat_init.connect
 def _refuse_beat(sender: Any, **_: Any) -> None:
     if str(sender.app.conf.broker_write_url).startswith(SCHEME):
-        raise SystemExit(
-            f"`celery beat` cannot use the broker {SCHEME}. Oncekeeper's nodes send the periodic tasks, "
-            "so each would run twice"
-        )
+        raise SystemExit(_NO_BEAT)

@@ -132,7 +132,17 @@ def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop
 
 
 def test_retry_ignore_and_reject_work_as_in_celery(shop: Shop):
-    assert shop.flaky.delay(name="flaky").get(WAIT_S) == 2
+    flaky = shop.flaky.delay(name="flaky")
+    assert flaky.get(WAIT_S) == 2
+    eventually(
+        "the history has the class of the first error, and not its text",
+        lambda: any(
+            attempt.result == "retry: OSError"
+            for row in shop.client.tasks("executed")
+            if ((task := shop.client.handle(row["id"]).info()).key or "").startswith(flaky.id)
+            for attempt in task.attempts
+        ),
+    )
     assert shop.effects("flaky") == ["0", "1", "2"]
     assert shop.refuse.delay("requeue").get(WAIT_S) == "redelivered"
     with pytest.raises(Reject):
@@ -307,6 +317,18 @@ def test_celerys_own_worker_and_beat_refuse_to_start(shop: Shop, program: str):
     ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert ended.returncode == 1
     assert f"`celery {program}` cannot use the broker oncekeeper://" in ended.stderr
+
+
+@pytest.mark.nightly
+def test_a_quiet_beat_ends_before_it_sends_a_task(tmp_path: Path):
+    (tmp_path / "ticks.py").write_text(
+        "from celery import Celery\n"
+        "app = Celery(broker='oncekeeper://')\n"
+        "app.conf.beat_schedule = {'tick': {'task': 'tick', 'schedule': 0.1}}\n"
+    )
+    command = [sys.executable, "-m", "celery", "-q", "-A", "ticks:app", "beat"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert "`celery beat` cannot use the broker oncekeeper://" in ended.stderr
 
 
 @pytest.mark.nightly
