@@ -10,7 +10,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, delays_of, has_no_time
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, delays_of, has_no_time, store_of
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -101,7 +101,7 @@ async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
         until_ms, takes_most = 2 * WHEN_RESUMED_MS, takes_most and wanted.state == "waiting"
     rows_max = wanted.limit + 1 if takes_most else ROWS_LOOKED_AT
     found, following = await node.with_log(lambda log: delayed_page(log, until_ms, begin.after, rows_max))
-    rows: list[TaskRow] = []
+    rows: list[tuple[Delayed, TaskRow]] = []
     cursor = begin
     forgotten = await _forgotten(node, wanted, (item for _, item in found if isinstance(item, Fetched)))
     for row, item in found:
@@ -111,10 +111,33 @@ async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
             if at < cursor.skip:
                 continue
             if len(rows) == wanted.limit:
-                return rows, str(cursor._replace(skip=at))
-            rows.append(task)
+                return await _first_copies(node, rows), str(cursor._replace(skip=at))
+            rows.append((row, task))
         cursor = DelayedCursor(row, 0)
-    return rows, str(DelayedCursor(following, 0)) if following is not None else None
+    return await _first_copies(node, rows), str(
+        DelayedCursor(following, 0)
+    ) if following is not None else None
+
+
+async def _first_copies(node: NodeApi, found: list[tuple[Delayed, TaskRow]]) -> list[TaskRow]:
+    """A task that was cancelled and retried may have two rows in the store. Only the first one lists it."""
+    ids = {task.id: parse_id(task.id) for _, task in found}
+    doubtful = {text: each for text, each in ids.items() if node.ledger.describe(each).state != "new"}
+
+    def firsts(log: TaskLog) -> dict[str, Delayed | None]:
+        return {text: min(store_of(log).find(each), default=None) for text, each in doubtful.items()}
+
+    first = await node.with_log(firsts) if doubtful else {}
+    return [task for row, task in found if not _is_before(first.get(task.id), row)]
+
+
+def _is_before(other: Delayed | None, row: Delayed) -> bool:
+    """``other`` may be a part of the same row."""
+    if other is None or (
+        other.partition == row.partition and other.offset < row.end and row.offset < other.end
+    ):
+        return False
+    return other < row
 
 
 async def _forgotten(node: NodeApi, wanted: WantedTasks, found: Iterable[Fetched]) -> set[TaskId]:

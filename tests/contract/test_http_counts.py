@@ -95,6 +95,20 @@ async def test_a_task_in_the_partitions_of_two_nodes_is_in_the_metrics_of_one(
     assert sorted(counts) == [0, 1]
 
 
+async def test_a_task_with_two_rows_in_the_store_is_listed_once(node: FakeNode, call: Caller) -> None:
+    await call.post("/v1/tasks", MAIL)
+    await call.post("/v1/tasks/1/cancel")
+    await call.post("/v1/tasks/1/retry")
+    node.sweep()
+    await call.post("/v1/queues/mail/pause")
+    first, second = node.log.find(1)
+    for place in first, second:
+        node.log.delays.defer(
+            [Deferral(place.partition, place.offset, when_resumed("mail"), RUN, place.batch)]
+        )
+    assert await listed(call, "state=waiting") == ["1"]
+
+
 async def test_without_a_majority_tasks_that_have_ended_do_not_count_as_waiting(
     node: FakeNode, call: Caller
 ) -> None:
