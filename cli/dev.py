@@ -71,11 +71,14 @@ def dev(
     console: Annotated[
         bool | None, Option(help="Start the web console; by default only at a terminal.")
     ] = None,
+    keep: Annotated[bool, Option("--keep", help="Keep a new cluster and its tasks after Ctrl-C.")] = False,
     json: RawOption = False,
 ) -> int:
     """Run one node until Ctrl-C, start it again after each change of the code, and show what tasks say."""
     app, app_dir = app_named(app, app_dir)
     directory, from_dir = directory_of(dir), (app_dir or Path.cwd()).resolve()
+    if keep and not exists(directory):
+        prepare(directory, nodes=1, app=app, app_dir=app_dir, log={}, tls=False)
     is_kept = exists(directory) and not (directory / DEV_MARK).exists()
     if not is_kept:
         check_application(app, from_dir)

@@ -175,6 +175,7 @@ def _refuse_other_systems(arguments: list[str]) -> None:
 
 
 def run(arguments: list[str]) -> int:
+    """Runs the command `oncekeeper` with these arguments in this process, and returns its exit code."""
     as_json = "--json" in arguments
     try:
         _refuse_other_bytes(arguments)

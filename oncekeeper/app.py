@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 from oncekeeper.client import Client, Stored
 from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
-from oncekeeper.declarations.includes import check_include
+from oncekeeper.declarations.includes import check_include, import_included
 from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
@@ -620,6 +620,10 @@ class App:
             raise InvalidHandler(f"thread_stop: {_place(function)} must not be async: nothing would await it")
         self.thread_stop_hooks.append(function)
         return function
+
+    def import_included(self) -> None:
+        """Imports the modules of ``include``, as nodes do. Raises ApplicationError if an import fails."""
+        import_included(self.include)
 
     def verify(self) -> None:
         """Raises ApplicationError if handlers cannot work as they were declared. The error names all of them."""

@@ -7,7 +7,6 @@ import os
 import sys
 
 from oncekeeper.app import App
-from oncekeeper.declarations.includes import import_included
 from oncekeeper.errors import ApplicationError, OncekeeperError
 
 _CELERY_ADAPTER = "oncekeeper.celery.application"
@@ -50,7 +49,7 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
             f"app={target!r}: {module_name} has no App named {attribute!r} (found {type(found).__name__}){hint}"
         )
     try:
-        import_included(found.include)
+        found.import_included()
     except ApplicationError as error:
         raise ApplicationError(f"app={target!r}: {error}") from error.__cause__
     if not found.handlers:

@@ -10,7 +10,6 @@ from django.apps import apps
 from django.core import checks
 from django.db import connections, router
 
-from oncekeeper.declarations.includes import import_included
 from oncekeeper.django.conf import ProjectSettings, pool_size, read_settings, vendor_of
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.errors import ApplicationError
@@ -27,7 +26,7 @@ def check_set_up(**_: Any) -> list[Any]:
         return [checks.Error(str(error), id="oncekeeper.E001")]
     found = list(_of_databases(app.settings))
     try:
-        import_included(app.include)
+        app.import_included()
         app.verify()
     except ApplicationError as error:
         found.append(checks.Error(str(error), id="oncekeeper.E002"))

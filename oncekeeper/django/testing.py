@@ -13,7 +13,6 @@ from django.utils import timezone
 from oncekeeper.app import Task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.databases import arguments_text
-from oncekeeper.declarations.includes import import_included
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.django.outbox import is_for_this_test
 from oncekeeper.django.project import app
@@ -50,7 +49,7 @@ def run_tasks(*, may_fail: bool = False) -> InMemoryCluster:
     from oncekeeper.django.models import OutboxTask
 
     aliases = _databases()
-    import_included(app.include)
+    app.import_included()
     cluster = _cluster_of_test(aliases)
     earlier = cluster.dead_letters() | cluster.suspects()
     with cluster:

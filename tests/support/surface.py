@@ -22,6 +22,7 @@ MODULES = {
     # Documented import paths, with their public names. None: those in ``__all__``.
     "oncekeeper": None,
     "oncekeeper.checks": None,
+    "oncekeeper.cli.program": ["run"],
     "oncekeeper.tracing": ["traced"],
     "oncekeeper.examples.traps": ["pause_if_told"],
     "oncekeeper.chaos.testing": None,

@@ -135,19 +135,14 @@ def test_what_is_allowed_is_no_violation(tmp_path):
 STILL_PRIVATE = {
     "celery": set(),
     "django": {
-        "oncekeeper.cli.api directory_of",
-        "oncekeeper.cli.output CliError",
-        "oncekeeper.cli.preparing prepare",
-        "oncekeeper.cli.program run",
-        "oncekeeper.declarations.includes import_included",
         "oncekeeper.handlers Answer",
         "oncekeeper.handlers Handler",
         "oncekeeper.handlers TaskOptions",
-        "oncekeeper.node.cluster.directory exists",
         "oncekeeper.task_info UNGUESSABLE",
     },
 }
-"""The private names that each adapter imports. Add none: what an adapter lacks becomes public."""
+"""The private names that each adapter imports: three types for annotations, and a constant.
+Add none: what an adapter lacks becomes public."""
 
 
 def is_public(module: str, name: str) -> bool:

@@ -53,32 +53,13 @@ class Command(BaseCommand):
         if _value(words, "--app-dir") is None:
             words = [*words, "--app-dir", str(_project_folder())]
         if words[0] == "dev":
-            _keep_tasks_of_dev(words)
+            if not settings.DEBUG:
+                raise CommandError(NOT_IN_PRODUCTION)
             self.check_migrations()  # as runserver does
-            return run([*words, APP])
+            # Without --keep, the tasks that the node has taken from the outbox would be deleted with its cluster.
+            return run([*words, "--keep", APP])
         is_named = _value(words, "--app") is not None or not _begins(words, WITH_APP)
         return run(words if is_named else [*words, "--app", APP])
-
-
-def _keep_tasks_of_dev(words: list[str]) -> None:
-    """Makes a cluster of one node, if there is none. Otherwise `dev` would make one that it deletes at its end,
-    together with the tasks that it has taken from the outbox."""
-    # Not at the top: the other commands start faster without them.
-    from oncekeeper.cli.api import directory_of
-    from oncekeeper.cli.output import CliError
-    from oncekeeper.cli.preparing import prepare
-    from oncekeeper.node.cluster.directory import exists
-
-    try:
-        if exists(directory := directory_of(_value(words, "--dir") or _value(words, "--cluster"))):
-            return
-        if not settings.DEBUG:
-            raise CommandError(NOT_IN_PRODUCTION)
-        prepare(
-            directory, nodes=1, app=APP, app_dir=Path(_value(words, "--app-dir") or ""), log={}, tls=False
-        )
-    except CliError as error:
-        raise CommandError(str(error)) from None
 
 
 def _begins(words: list[str], commands: tuple[list[str], ...]) -> bool:
