@@ -55,6 +55,7 @@ BEGUN = "-begun-"  # part of the name of the cookie that lasts from BEGIN to FIN
 SUBMIT = "/v1/tasks"
 ACCESS = "/v1/access"
 READS = (
+    "/v1/charts",
     "/v1/errors",
     "/v1/handlers",
     "/v1/nodes",

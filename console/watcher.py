@@ -34,7 +34,7 @@ from oncekeeper.node.operations.needs import (
 
 LOOK_S = 1.0
 IDLE_LOOK_S = 3.0
-POINTS_MAX = 600
+POINTS_MAX = 120
 HELD_MAX = 100
 
 _log = logging.getLogger("oncekeeper.console")
@@ -42,7 +42,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 class Point(msgspec.Struct, frozen=True, array_like=True):
-    """What happened between two looks; the charts are drawn from these."""
+    """What happened between two looks; the overview computes the present pace from these."""
 
     at_ms: int
     executed_a_second: float

@@ -14,6 +14,7 @@ from typing import Any
 
 from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
+from oncekeeper.chaos.bench.charts import charts
 from oncekeeper.chaos.bench.failover import failover
 from oncekeeper.chaos.bench.latency import at_rest, latency
 from oncekeeper.chaos.bench.live.group import APP as LIVE_APP
@@ -35,6 +36,7 @@ ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {
     "latency": latency,
     "rest": at_rest,
     "size": size,
+    "charts": charts,
     "failover": failover,
 }
 """The groups that are measured on one cluster, one after the other."""

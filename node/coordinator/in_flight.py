@@ -186,6 +186,7 @@ class Working:
         running.remaining -= sum(part.count for part in report.parts)
         if running.remaining == 0:
             del self._running[report.number]
+        ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         return [
             (
                 Closing(
@@ -196,6 +197,7 @@ class Working:
                     running.claimed_ms,
                     started_ms=report.started_ms,
                     ended_ms=report.ended_ms,
+                    run_us=report.busy_us / ran if ran else 0,
                     results=part.results,
                     error=part.error,
                     trace=part.trace,

@@ -28,6 +28,7 @@ class Closing:
     claimed_ms: int
     started_ms: int = 0
     ended_ms: int = 0
+    run_us: float = 0  # the mean of the tasks of one report; 0: unknown
     results: tuple[bytes, ...] | None = None
     error: str = ""
     trace: str = ""
@@ -79,6 +80,8 @@ class Closing:
             trace=self.trace,
             traceparent=batch.traceparent,
             cause=cause,
+            ready_ms=self.piece.ready_ms if self.attempt == 1 else 0,
+            run_us=self.run_us,
         )
         if not (traceparents := self.piece.traceparents):
             return [whole]

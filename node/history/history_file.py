@@ -28,6 +28,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
+from oncekeeper.node.history import sums
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -159,6 +160,7 @@ class HistoryFile:
             # default, the sqlite3 module would refuse even that.
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=10)
             self._prepare(path)
+            self._sums = sums.SumTables(self._db)
         except sqlite3.Error as error:
             raise HistoryUnusable(
                 f"history file {path}: {error}; free the disk or mend its permissions"
@@ -184,6 +186,8 @@ class HistoryFile:
             db.executescript(f"BEGIN IMMEDIATE;{_ADDED}COMMIT;")
         if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'outputs_by_task'").fetchone():
             db.executescript(f"BEGIN IMMEDIATE;{_OUTPUTS}COMMIT;")
+        if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'sum_spans'").fetchone():
+            db.executescript(f"BEGIN IMMEDIATE;{sums.SCHEMA}COMMIT;")
 
     def rows_next(self) -> int:
         """Returns a row number above all that are in use."""
@@ -223,16 +227,26 @@ class HistoryFile:
             )
             self._count([attempt for _, attempt in attempts if attempt.cause is not None])
             self._index("attempts", [(row, attempt.ids) for row, attempt in attempts])
-            fresh: list[tuple[int, Ids]] = []
+            fresh: list[tuple[int, RecordedEvent]] = []
             for row, event in events:
                 done = db.execute(
                     f"INSERT OR IGNORE INTO events ({_EVENT}) VALUES ({_marks(12)})",
                     _event_row(row, event, self._texts),
                 )
                 if done.rowcount == 1:
-                    fresh.append((row, event.ids))
-            self._index("events", fresh)
+                    fresh.append((row, event))
+            self._index("events", [(row, event.ids) for row, event in fresh])
+            self._sums.count([attempt for _, attempt in attempts], [event for _, event in fresh])
         self._has_life |= bool(attempts or events)
+
+    def start_sums(self, now_ms: int) -> None:
+        with self._db:
+            self._db.execute("BEGIN IMMEDIATE")
+            last = self._db.execute("SELECT ended_ms FROM attempts ORDER BY row DESC LIMIT 1").fetchone()
+            self._sums.start(now_ms, last[0] if last else 0)
+
+    def stop_sums(self, now_ms: int) -> None:
+        self._sums.stop(now_ms)
 
     def mend_times(self) -> None:
         """Gives a time to the failures that earlier releases stored without one, such as those of tasks without a
@@ -479,6 +493,11 @@ class HistoryFile:
             CauseHour(Cause(cause, self._texts.show(title), place), *rest)
             for cause, title, place, *rest in rows
         ]
+
+    def read_sums(self, period: sums.Period, now_ms: int, queue: str, handler: str) -> sums.LocalSums:
+        with self._db:
+            self._db.execute("BEGIN")  # so that the steps and the handlers add up to the same
+            return self._sums.read(period, now_ms, queue, handler)
 
     def events_of(
         self, kind: EventKind, limit: int, what: str = "", last: tuple[int, int] = (ROW_MAX, 0)

@@ -69,6 +69,9 @@ class Attempt(msgspec.Struct, frozen=True):
     trace: str = ""
     traceparent: str = ""
     cause: Cause | None = None  # of a failure; None if it ended well, or in a row of release 107214b7
+    # These two only go into the sums (sums.py). A row that was read from the file has 0, which means unknown.
+    ready_ms: int = 0  # since when the tasks could run, if this is their first attempt
+    run_us: float = 0  # the mean run time of the tasks that a worker reported together with these
 
     def of(self, task_id: TaskId) -> Attempt | None:
         """Returns the attempt with only this id, or None if the id is not in it."""

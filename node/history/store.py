@@ -39,6 +39,7 @@ from oncekeeper.node.history.model import (
     TaskOutput,
     page_of,
 )
+from oncekeeper.node.history.sums import LocalSums, Period
 
 FLUSH_MS = 100
 RETRY_MS = 1000
@@ -79,6 +80,7 @@ class HistoryStore:
         self._clock_ms = clock_ms
         self._on_change = on_change
         self._file, self._row = self._open()
+        self._mark(self._file.start_sums)
         self._lock = threading.Lock()
         self._work = threading.Condition(self._lock)
         self._written = threading.Condition(self._lock)
@@ -113,6 +115,14 @@ class HistoryStore:
             if not is_damage(error) and not is_damage(error.__cause__):
                 raise
             return begin_anew(self._path, self._ring), 1
+
+    def _mark(self, note: Callable[[int], None]) -> None:
+        """Notes in the file that the sums start or stop now."""
+        try:
+            note(self._clock_ms())
+        except sqlite3.Error as error:
+            # Go on: all attempts are still counted, and only the gaps in the charts may be wrong.
+            _log.warning("%s: the time of this start or stop is not stored: %s", self._path, error)
 
     # --- adding --------------------------------------------------------------------------------------------
 
@@ -188,10 +198,12 @@ class HistoryStore:
     def close(self, timeout_s: float = 10.0) -> int:
         """Writes the last rows and stops. Returns how many rows could not be written."""
         with self._lock:
-            self._closing = True
+            is_first, self._closing = not self._closing, True
             self._work.notify()
         self._thread.join(timeout_s)
         if not self._thread.is_alive():
+            if is_first and not self.unwritten:
+                self._mark(self._file.stop_sums)
             self._file.close()
         with self._lock:
             readers, self._readers = self._readers, []
@@ -268,6 +280,7 @@ class HistoryStore:
         self._file.close()
         try:
             self._file = begin_anew(self._path, self._ring)
+            self._mark(self._file.start_sums)
         except (HistoryUnusable, OSError) as error:
             _log.error("%s cannot be replaced: %s", self._path, error)
         with self._lock:
@@ -356,6 +369,11 @@ class HistoryStore:
         """Returns the failures that are in the file, by cause, handler and hour."""
         with self._reader() as file:
             return file.cause_hours(since_ms)
+
+    def sums(self, period: Period, now_ms: int, queue: str = "", handler: str = "") -> LocalSums:
+        """Returns the sums of the attempts that are in the file."""
+        with self._reader() as file:
+            return file.read_sums(period, now_ms, queue, handler)
 
     def decisions(
         self, kind: EventKind, what: str = "", last: tuple[int, int] = (ROW_MAX, 0), limit: int = 1000

@@ -12,6 +12,7 @@ from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http import (
     access,
     attention,
+    charts,
     deployments,
     errors,
     members,
@@ -58,6 +59,7 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/deployments/wheel", "wheel", deployments.get_wheel, "", (404, 409)),
     Route("GET", "/v1/status", "status", status.get_status, "view"),
     Route("GET", "/v1/attention", "attention", attention.get_attention, "view"),
+    Route("GET", "/v1/charts", "charts", charts.get_charts, "view"),
     Route("POST", "/v1/ids", "ids", submit.post_ids, "submit", (503,)),
     Route("POST", "/v1/tasks", "submit", submit.post_tasks, "submit", (409, 413, 503, 504),
           accepts=(WireMessage, submit.TasksBody)),

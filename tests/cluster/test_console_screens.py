@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium, tool
-from tests.support.lifelike import Shop, running_shop
+from tests.support.lifelike import EXECUTED, Shop, running_shop
 from tests.support.screens import LOOKS, screens, sign_in, visit
 
 BROKEN = re.compile(r"NaN|undefined|\[object|Invalid Date|Infinity|\bnull\b|\b60 s\b")
@@ -199,3 +199,21 @@ def test_axe_finds_nothing_on_any_screen_of_the_shop(shop: Shop, page: Page) -> 
         visit(page, address)
         wrong += [(name, each) for each in page.evaluate(AXE)]
     assert wrong == []
+
+
+def test_the_charts_tell_their_values_to_pointer_and_keyboard_and_lead_to_a_queue(page: Page) -> None:
+    visit(page, "charts")
+    rate, failures = (page.get_by_role("slider", name=name) for name in ("Tasks per second", "Failures"))
+    expect(rate).to_have_attribute("aria-valuetext", f"Last hour: {EXECUTED} executed")
+    rate.hover(position={"x": 2, "y": 50})
+    expect(failures).to_have_attribute("aria-valuetext", re.compile(r"\d\d:\d\d to \d\d:\d\d: no data$"))
+    rate.press("End")
+    expect(rate).to_have_attribute("aria-valuetext", re.compile(r": \d+ executed, [\d.,]+ per second"))
+    rate.press("ArrowLeft")
+    expect(rate).to_have_attribute("aria-valuenow", "58")
+    page.get_by_role("link", name="payments", exact=True).click()
+    page.get_by_role("button", name="Week").click()
+    expect(rate).to_have_attribute("aria-valuetext", "Last week: 62 executed")
+    expect(failures).to_have_attribute(
+        "aria-valuetext", "Last week: 10 failed attempts, 7 with no retry left"
+    )

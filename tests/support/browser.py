@@ -28,7 +28,7 @@ def tool(name: str) -> str:
 
 
 @contextmanager
-def chromium() -> Iterator[Browse]:
+def chromium(scale: float = 1) -> Iterator[Browse]:
     """Starts Chromium. Yields a function that opens a page in a new profile.
 
     What this page or another tab writes to the browser's log, and each foreign request, is a complaint."""
@@ -39,7 +39,7 @@ def chromium() -> Iterator[Browse]:
 
         @contextmanager
         def browse(complaints: list[str]) -> Iterator[Page]:
-            context = started.new_context()
+            context = started.new_context(device_scale_factor=scale)
             context.set_default_timeout(PATIENCE_MS)
             context.on("console", lambda message: complaints.append(message.text))
             context.on("weberror", lambda error: complaints.append(str(error.error)))

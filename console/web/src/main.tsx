@@ -4,6 +4,7 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { time } from "./format";
 import { Activity } from "./activity";
 import { Bulk } from "./bulk";
+import { Charts } from "./charts";
 import { Delayed } from "./delayed";
 import { Errors } from "./errors";
 import { Jump } from "./jump";
@@ -26,6 +27,7 @@ const SCREENS = [
   { path: "errors", name: "Errors", key: "e", shape: "dead" },
   { path: "suspects", name: "In doubt", key: "s", shape: "suspect" },
   { path: "queues", name: "Queues", key: "q", shape: "queue" },
+  { path: "charts", name: "Charts", key: "h", shape: "chart" },
   { path: "schedules", name: "Schedules", key: "l", shape: "delayed" },
   { path: "nodes", name: "Nodes", key: "n", shape: "node" },
   { path: "activity", name: "Activity", key: "a", shape: "again" },
@@ -227,6 +229,7 @@ const PAGES: Record<string, (id: string) => JSX.Element> = {
   submit: () => <Submit />,
   suspects: () => <Suspects />,
   queues: () => <Queues />,
+  charts: () => <Charts />,
   errors: () => <Errors />,
   bulk: (id) => <Bulk id={id} key={id} />,
   activity: () => <Activity />,

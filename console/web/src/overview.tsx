@@ -1,6 +1,6 @@
 import { post, part } from "./api";
 import { RetryAll } from "./bulk";
-import { Chart } from "./chart";
+import { Pace } from "./charts";
 import { countOf, fromNow, number, span } from "./format";
 import { NoteOn, useNotes } from "./notes";
 import { Act, Card, Shape, wordFor } from "./parts";
@@ -37,9 +37,7 @@ export function Overview() {
     <>
       <Needs seen={seen} />
       <Numbers seen={seen} />
-      <Card title="Tasks per second" side={<span class="soft">{rate() + outlook()}</span>}>
-        <Chart points={points.value} />
-      </Card>
+      <Pace now={rate() + outlook()} />
       <div class="columns">
         <Queues seen={seen} />
         <Machines seen={seen} />
@@ -50,7 +48,8 @@ export function Overview() {
 
 function rate(): string {
   const last = points.value.slice(-5);
-  const mean = last.reduce((sum, point) => sum + point[1], 0) / Math.max(1, last.length);
+  if (!last.length) return "";
+  const mean = last.reduce((sum, point) => sum + point[1], 0) / last.length;
   return `${mean >= 10 ? number(Math.round(mean)) : mean.toFixed(1)} now`;
 }
 

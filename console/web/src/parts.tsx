@@ -17,6 +17,7 @@ const SHAPES: Record<string, JSX.Element> = {
   cancelled: <path d="M8 3a5 5 0 1 0 0 10A5 5 0 0 0 8 3M4.6 11.4l6.8-6.8" />,
   node: <path d="M3 4h10v3.4H3zM3 8.8h10v3.4H3zM5.2 5.7h.01M5.2 10.5h.01" />,
   overview: <path d="M2.5 8.5h2.6l1.9-4.6 2.6 8.2 1.7-3.6h2.2" />,
+  chart: <path d="M3 13V9M6.3 13V3.5M9.7 13V7M13 13V5" />,
   again: <path d="M13 8a5 5 0 1 1-1.6-3.7M13 2.6v2.6h-2.6" />,
   person: <path d="M8 2.8a2.6 2.6 0 1 0 0 5.2 2.6 2.6 0 0 0 0-5.2M3 13.4c.4-2.4 2.4-3.8 5-3.8s4.6 1.4 5 3.8" />,
   queue: <path d="M2.5 4.5h11M2.5 8h11M2.5 11.5h6" />,

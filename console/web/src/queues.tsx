@@ -1,5 +1,6 @@
 import { useState } from "preact/hooks";
 import { get, part } from "./api";
+import { chartsOf } from "./charts";
 import { megabytes, number, span, tasks } from "./format";
 import { Act, filled, Trouble, useAsked } from "./parts";
 import { write } from "./query";
@@ -96,6 +97,9 @@ function Row({ queue }: { queue: Queue }) {
         </td>
         <td data-name="limits">{inWords(limits)}</td>
         <td class="right acts">
+          <a class="act" href={`#/${chartsOf({ queue: queue.queue })}`}>
+            Charts
+          </a>
           <Act onClick={() => setOpen(!isOpen)}>
             Edit limits…
           </Act>

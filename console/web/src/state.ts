@@ -20,7 +20,7 @@ export const cannotAct = computed(() => {
   return picture.value?.fresh === false ? "There is no quorum, so nothing can be changed until it is back." : "";
 });
 
-const POINTS_MAX = 600;
+const POINTS_MAX = 120;
 
 // The tab says how many things need a person.
 effect(() => {
