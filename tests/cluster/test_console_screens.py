@@ -213,7 +213,7 @@ def test_the_charts_tell_their_values_to_pointer_and_keyboard_and_lead_to_a_queu
     expect(rate).to_have_attribute("aria-valuenow", "58")
     page.get_by_role("link", name="payments", exact=True).click()
     page.get_by_role("button", name="Week").click()
-    expect(rate).to_have_attribute("aria-valuetext", "Last week: 62 executed")
+    expect(rate).to_have_attribute("aria-valuetext", "Last 7 days: 62 executed")
     expect(failures).to_have_attribute(
-        "aria-valuetext", "Last week: 10 failed attempts, 7 with no retry left"
+        "aria-valuetext", "Last 7 days: 10 failed attempts, 7 final"
     )

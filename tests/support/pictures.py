@@ -58,12 +58,12 @@ def give_a_day(shop: Shop) -> None:
     count = api.get("/v1/charts", period="day")["total"]["executed"] - EXECUTED
     with Client(str(data)) as client:
         lifelike_app.app.use(client)
-        lifelike_app.remind.submit_many({"order_id": number} for number in range(count))
+        lifelike_app.close_the_books.submit_many({} for _ in range(count))
     goal = EXECUTED + 2 * count
     eventually("they have run", lambda: api.get("/v1/charts", period="day")["total"]["executed"] == goal)
     with closing(sqlite3.connect(history, timeout=60)) as db, db:
         for table in ("sums", "recent_sums"):
-            db.execute(f"DELETE FROM {table} WHERE handler = 'shop.remind'")
+            db.execute(f"DELETE FROM {table} WHERE handler = 'shop.close_the_books'")
 
 
 def take(page: Page, path: Path, height: int) -> None:
@@ -84,8 +84,6 @@ def main(folder: Path) -> None:
         sign_in(page, shop)
         visit(page, "suspects")
         take(page, folder / "console-doubt.png", 720)
-        visit(page, "charts?period=day")
-        take(page, folder / "console-charts.png", 560)
         visit(page, "?period=day")
         page.get_by_role("listitem").filter(has_text="RuntimeError").get_by_role(
             "button", name="Snooze"

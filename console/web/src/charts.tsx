@@ -31,9 +31,9 @@ interface Answer extends Gathered {
 type Wanted = { period?: string; queue?: string; handler?: string };
 
 const PERIODS = [
-  { period: "hour", name: "Hour", step: "minute", againMs: 5000 },
-  { period: "day", name: "Day", step: "10 minutes", againMs: 15_000 },
-  { period: "week", name: "Week", step: "hour", againMs: 30_000 },
+  { period: "hour", name: "Hour", length: "hour", step: "min", againMs: 5000 },
+  { period: "day", name: "Day", length: "24 hours", step: "10 min", againMs: 15_000 },
+  { period: "week", name: "Week", length: "7 days", step: "hour", againMs: 30_000 },
 ] as const;
 const OTHERS = "*";
 
@@ -59,7 +59,7 @@ const FAILURES: Measure = {
   kind: "failed",
   value: (step) => step.failed,
   scale: (top, step) => `${number(top)} per ${step}`,
-  say: (of) => counted(of.failed ?? 0, "failed attempt") + (of.dead ? `, ${number(of.dead)} with no retry left` : ""),
+  say: (of) => counted(of.failed ?? 0, "failed attempt") + (of.dead ? `, ${number(of.dead)} final` : ""),
 };
 const WAIT: Measure = {
   name: "Mean waiting time",
@@ -92,7 +92,7 @@ function useCharts(wanted: Wanted, limit?: number) {
     const lacks = step?.lacks.length ? ` (may lack tasks of ${step.lacks.join(", ")})` : "";
     const said = step
       ? `${stepText(Date.parse(step.at), answer.step_ms)}: ${step.executed === null ? "no data" : measure.say(step) + lacks}`
-      : `Last ${chosen.period}: ${measure.say(answer.total)}`;
+      : `Last ${chosen.length}: ${measure.say(answer.total)}`;
     const bars = answer.steps.map((one) => ({
       atMs: Date.parse(one.at),
       value: measure.value(one),
@@ -189,7 +189,7 @@ function remarks(answer: Answer): string {
     if (since && Date.parse(since) > firstMs) late.set(time(since, 5), [...(late.get(time(since, 5)) ?? []), node]);
   }
   return [
-    "An attempt counts when it ends. Waiting time runs until a task's first start.",
+    "An attempt counts when it ends. A final failure makes a dead letter. Waiting time runs until a task's first start.",
     ...[...late].map(([since, nodes]) => `The data of ${nodes.join(", ")} begins at ${since}.`),
     answer.steps.some((step) => step.executed && step.lacks.length) && "Pale bars may lack the tasks of a node.",
     answer.executed_after_doubt > 0 && `Not included: ${tasks(answer.executed_after_doubt)} in the whole cluster that counted as executed after a doubt.`,

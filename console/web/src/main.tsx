@@ -27,7 +27,7 @@ const SCREENS = [
   { path: "errors", name: "Errors", key: "e", shape: "dead" },
   { path: "suspects", name: "In doubt", key: "s", shape: "suspect" },
   { path: "queues", name: "Queues", key: "q", shape: "queue" },
-  { path: "charts", name: "Charts", key: "h", shape: "chart" },
+  { path: "charts", name: "Charts", key: "h", shape: "charts" },
   { path: "schedules", name: "Schedules", key: "l", shape: "delayed" },
   { path: "nodes", name: "Nodes", key: "n", shape: "node" },
   { path: "activity", name: "Activity", key: "a", shape: "again" },
