@@ -214,6 +214,4 @@ def test_the_charts_tell_their_values_to_pointer_and_keyboard_and_lead_to_a_queu
     page.get_by_role("link", name="payments", exact=True).click()
     page.get_by_role("button", name="Week").click()
     expect(rate).to_have_attribute("aria-valuetext", "Last 7 days: 62 executed")
-    expect(failures).to_have_attribute(
-        "aria-valuetext", "Last 7 days: 10 failed attempts, 7 final"
-    )
+    expect(failures).to_have_attribute("aria-valuetext", "Last 7 days: 10 failed attempts, 7 final")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,8 +33,12 @@ class Shop:
 
 
 @contextmanager
-def running_shop(folder: Path, nodes: int = 1) -> Iterator[Shop]:
-    """Yields the shop when each task has reached the state in which it stays."""
+def running_shop(
+    folder: Path, nodes: int = 1, earlier: Callable[[Path], int] = lambda _: 0
+) -> Iterator[Shop]:
+    """Yields the shop when each task has reached the state in which it stays.
+
+    ``earlier`` gets the data directory, may run tasks before all others, and returns how many."""
     shutil.copy(shop.__file__, folder / "shop.py")
     oncekeeper(folder, "cluster", "up", "--app", "shop:app", "--nodes", str(nodes), "--detach", "--console")
     try:
@@ -42,7 +46,7 @@ def running_shop(folder: Path, nodes: int = 1) -> Iterator[Shop]:
         with Client(str(folder / "oncekeeper-data")) as client:
             before = shop.app.use(client)
             try:
-                tasks = _fill(folder)
+                tasks = _fill(folder, earlier(folder / "oncekeeper-data") + EXECUTED)
             finally:
                 shop.app.use(before)
         yield Shop(folder, tasks)
@@ -51,7 +55,7 @@ def running_shop(folder: Path, nodes: int = 1) -> Iterator[Shop]:
         oncekeeper(folder, "cluster", "down", "--timeout", "5")
 
 
-def _fill(folder: Path) -> dict[str, str]:
+def _fill(folder: Path, executed: int) -> dict[str, str]:
     def shown(task: Any) -> Any:
         return oncekeeper(folder, "task", "show", task.id)
 
@@ -86,7 +90,7 @@ def _fill(folder: Path) -> dict[str, str]:
     def has_settled() -> bool:
         status = oncekeeper(folder, "status")
         return (status["tasks"]["executed"], status["tasks"]["dead"], status["held"]) == (
-            EXECUTED,
+            executed,
             DEAD,
             IN_DOUBT,
         )

@@ -17,14 +17,13 @@ from pathlib import Path
 
 from playwright.sync_api import Page
 
-from oncekeeper import Client
 from oncekeeper.chaos.bench.charts import write_past
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.node.history.sums import PERIODS, Sum
 from tests.support import lifelike_app
 from tests.support.browser import chromium
-from tests.support.lifelike import EXECUTED, Shop, running_shop
+from tests.support.lifelike import running_shop
 from tests.support.screens import SETTLE, sign_in, visit
 
 DAY = PERIODS["day"]
@@ -49,21 +48,19 @@ def made_up(at_ms: int) -> dict[tuple[str, str], Sum]:
     return found
 
 
-def give_a_day(shop: Shop) -> None:
+def give_a_day(data: Path) -> int:
     """Also runs as many real tasks as the day has, so that the overview's count fits its chart."""
-    data = shop.folder / "oncekeeper-data"
     (history,) = data.rglob("history.db")
     api = connect_directory(data)
     write_past(history, DAY, made_up)
-    count = api.get("/v1/charts", period="day")["total"]["executed"] - EXECUTED
-    with Client(str(data)) as client:
-        lifelike_app.app.use(client)
-        lifelike_app.close_the_books.submit_many({} for _ in range(count))
-    goal = EXECUTED + 2 * count
+    count = api.get("/v1/charts", period="day")["total"]["executed"]
+    lifelike_app.close_the_books.submit_many({} for _ in range(count))
+    goal = 2 * count
     eventually("they have run", lambda: api.get("/v1/charts", period="day")["total"]["executed"] == goal)
     with closing(sqlite3.connect(history, timeout=60)) as db, db:
         for table in ("sums", "recent_sums"):
             db.execute(f"DELETE FROM {table} WHERE handler = 'shop.close_the_books'")
+    return count
 
 
 def take(page: Page, path: Path, height: int) -> None:
@@ -76,11 +73,10 @@ def take(page: Page, path: Path, height: int) -> None:
 def main(folder: Path) -> None:
     with (
         tempfile.TemporaryDirectory() as home,
-        running_shop(Path(home)) as shop,
+        running_shop(Path(home), earlier=give_a_day) as shop,
         chromium(scale=1.5) as browse,
         browse([]) as page,
     ):
-        give_a_day(shop)
         sign_in(page, shop)
         visit(page, "suspects")
         take(page, folder / "console-doubt.png", 720)
