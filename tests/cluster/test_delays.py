@@ -94,6 +94,7 @@ def test_one_that_is_due_in_a_moment_is_rescheduled_too(cluster: RealCluster, th
 
 def retrying(cluster: RealCluster, again_s: int) -> TaskId:
     handle = cluster.client.submit("real.falters", {"name": cluster.name(), "again_s": again_s})
+    cluster.acknowledged([handle.task_id], "falters")
     eventually("it is listed", lambda: handle.id in [row["id"] for row in cluster.client.tasks("retrying")])
     return handle.task_id
 
@@ -115,6 +116,7 @@ def test_a_retry_is_brought_forward(cluster: RealCluster, delay_s: int) -> None:
     assert cluster.effects_of([task_id]) == [1]
 
 
+@pytest.mark.nightly  # its position waits for a minute, and so would the next test
 def test_a_retry_that_waits_in_memory_is_refused_with_the_reason(cluster: RealCluster) -> None:
     task_id = retrying(cluster, 59)
     with pytest.raises(Refused, match=r"its retry is due in \d+s, which is too soon to move it"):

@@ -35,7 +35,7 @@ SETTINGS: dict[str, object] = {
 }
 # The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session.
 ALONE: dict[str, object] = {"session_timeout_ms": 20_000}
-POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold")
+POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold") | {"falters": "rerun"}
 
 
 class Effects(Sink):
