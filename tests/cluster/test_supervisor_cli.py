@@ -308,7 +308,7 @@ def test_in_the_foreground_an_interrupt_drains_the_nodes(folder):
     )
     try:
         for line in process.stderr:
-            if " run mini:app" in line:
+            if " runs mini:app" in line:
                 break
         process.send_signal(signal.SIGINT)
         _, said = process.communicate(timeout=240)
