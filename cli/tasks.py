@@ -10,9 +10,10 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
-from oncekeeper.cli import celery_ids, completion
+from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
+from oncekeeper.cli.finding import found_tasks, search_text, task_named
 from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
 from oncekeeper.cli.output import (
     DONE,
@@ -29,13 +30,14 @@ from oncekeeper.cli.output import (
 from oncekeeper.cli.submit import due_text, duration_ms
 from oncekeeper.cli.task_page import print_page
 from oncekeeper.dedup.ids import parse_id
+from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import counted, counted_in, state_name
 
 RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until their leases have ended
 STOP_S = 10.0  # as in oncekeeper/connection/queries.py
 MANY = 1000  # the most tasks that a node accepts in one request
 MANY_S = 20.0
-SEARCH_S = 10.0
+ARGUMENTS_CHARS = 60  # in a table
 
 task_app = Typer(no_args_is_help=True)
 
@@ -49,6 +51,12 @@ WITH_DUE = ("delayed", "retrying")
 IdArgument = Annotated[
     str,
     Argument(metavar="ID", help="Digits, or k and 32 hexadecimal digits.", autocompletion=completion.ids()),
+]
+NameArgument = Annotated[
+    str,
+    Argument(
+        metavar="ID", help="A task's id, its key (key:4711), or Celery's id.", autocompletion=completion.ids()
+    ),
 ]
 IdArguments = Annotated[
     list[str],
@@ -71,16 +79,19 @@ def task_path(text: str) -> str:
 
 
 def _located(text: str, cluster: str | None) -> tuple[Api, str]:
-    """Connects, and returns the path of the task with this id, which may be Celery's."""
-    if celery_ids.is_celery_id(text):
+    """Connects, and returns the path of the task with this id, key, or Celery id."""
+    try:
+        parse_id(text)
+    except ValueError as error:
+        if not text or text.isdigit():
+            raise BadUsage(f"{error}; for a key write key:{text}") from error
         api = connect(cluster)
-        return api, task_path(celery_ids.task_of(api, text))
-    path = task_path(text)
-    return connect(cluster), path
+        return api, task_path(task_named(api, text))
+    return connect(cluster), task_path(text)
 
 
 @task_app.command("show")
-def show(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
+def show(task_id: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
     """Show a task: its state, arguments, result and attempts."""
     api, path = _located(task_id, cluster)
     answer = api.get(path)
@@ -229,6 +240,14 @@ def _steer(
 
 @task_app.command("list", context_settings={"token_normalize_func": lambda word: word.replace(" ", "-")})
 def list_tasks(
+    text: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="[TEXT]...",
+            help="Words in the arguments or the key (4711, order_id:4711), or parts of the handler's name.",
+        ),
+    ] = None,
+    key: Annotated[str | None, Option(help="Only tasks with this key, in any queue.")] = None,
     state: Annotated[ShownState | None, Option()] = None,
     queue: Annotated[
         str | None, Option(help="Only tasks of this queue.", autocompletion=completion.queues)
@@ -265,33 +284,23 @@ def list_tasks(
         is_time = "-" in due_before or "T" in due_before
         delay, at = (None, due_before) if is_time else (due_before, None)
         more["due_before"] = due_text(delay, at, "due-before")
-    answer = _found(connect(cluster), limit, after, state=wanted, queue=queue, **more)
+    words = text or []
+    if key is None and (named := next((word for word in words if word.startswith("key:")), None)):
+        key, words = named.removeprefix("key:"), [word for word in words if word != named]
+    if key == "" or not all(map(str.strip, words)):
+        raise BadUsage("the text or key to search for is empty")
+    more |= {"text": search_text(words) or None, "key": key, "arguments": 1}
+    answer = found_tasks(connect(cluster), limit, after, state=wanted, queue=queue, **more)
     if json:
         print_json(answer)
         return
     print_tasks(answer["tasks"], *(("due",) if wanted in WITH_DUE else ()))
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: tasks may be missing")
+    if answer.get("searched"):
+        note(answer["searched"]["summary"])
     if answer.get("next"):
         note(f"there may be more: --after {answer['next']}")
-
-
-def _found(api: Api, limit: int, after: str | None, **query: object) -> dict[str, Any]:
-    """Returns one page of tasks. A node looks only at some tasks for each request, so a page with a filter may be
-    short although more tasks match. Then this asks again, for up to SEARCH_S."""
-    deadline = time.monotonic() + SEARCH_S
-    found: dict[str, Any] = api.get("/v1/tasks", limit=limit, after=after, **query)
-    while (
-        len(found["tasks"]) < limit and found.get("next") not in (None, after) and time.monotonic() < deadline
-    ):
-        after = found["next"]
-        page = api.get("/v1/tasks", limit=limit - len(found["tasks"]), after=after, **query)
-        found = page | {
-            "tasks": found["tasks"] + page["tasks"],
-            "unreachable": sorted({*found["unreachable"], *page["unreachable"]}),
-            "faults": found.get("faults", {}) | page.get("faults", {}),
-        }
-    return found
 
 
 def _past(name: str, text: str | None) -> str | None:
@@ -312,13 +321,19 @@ def _past(name: str, text: str | None) -> str | None:
 
 
 def print_tasks(rows: list[dict[str, Any]], *more: str) -> None:
-    columns = ("id", "state", "queue", "handler", "attempt#", "node", "error", *more)
+    """Leaves out the columns in which no task has a value."""
+    optional = ("key", "arguments", "attempt#", "node", "error", *more)
+    columns = ["id", "state", "queue", "handler"]
+    columns += (name for name in optional if any(row.get(name.rstrip("#")) for row in rows))
+    rows = [
+        row | {"arguments": row.get("arguments") and cut(row["arguments"], ARGUMENTS_CHARS)} for row in rows
+    ]
     rows = [row | {"state": row.get("state_name") or state_name(row["state"])} for row in rows]
     print_table(columns, [[row.get(name.rstrip("#")) for name in columns] for row in rows])
 
 
 def why(
-    task_id: IdArgument,
+    task_id: NameArgument,
     verbose: Annotated[
         bool, Option("--verbose", "-v", help="Also tell each step: claims, attempts and decisions.")
     ] = False,

@@ -20,7 +20,7 @@ JOBS_SHOWN = 50
 ACTS_SHOWN = 200
 SIGN_INS_SHOWN = 20  # and as many that were refused
 VIEWS_MAX = 100
-FIND = frozenset({"state", "handler", "queue", "error", "cause", "since", "until"})
+FIND = frozenset({"state", "handler", "queue", "text", "key", "error", "cause", "since", "until"})
 """The parameters that a job's search may have: those of GET /v1/tasks, except the ones for paging."""
 STATES = {"retry": ("dead",), "cancel": ("waiting", "delayed")}
 """The states that a job may search for. The nodes would refuse the act for tasks in other states. Cancelled tasks

@@ -32,7 +32,6 @@ from oncekeeper.console.static_files import STATIC, add_static_routes
 from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.console.webhook import Webhook
-from oncekeeper.dedup.ids import id_text, keyed_id
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.message import envelope
 from oncekeeper.message.times import wall_ms
@@ -153,7 +152,6 @@ class ConsoleServer:
         app.router.add_post("/v1/login", self._login)
         app.router.add_post("/v1/logout", self._logout)
         app.router.add_get("/v1/me", self._me)
-        app.router.add_get("/v1/key", self._key)
         app.router.add_get("/v1/stream", self._stream)
         for path in READS:
             app.router.add_get(path, self._read)
@@ -354,11 +352,6 @@ class ConsoleServer:
         if answer.status in (200, 409, 504):  # in all other cases, nothing can have happened
             self._store.add_act(_told(name, request.path, body, answer))
         return pass_on(answer)
-
-    async def _key(self, request: web.Request) -> web.Response:
-        """The id of the task with this key."""
-        queue, key = request.query.get("queue", "default"), request.query.get("key", "")
-        return reply({"id": id_text(keyed_id(queue, key))})
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         """Server-sent events: ``points`` once, and then each new ``picture``."""

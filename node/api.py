@@ -92,6 +92,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     session_timeout_ms: int
     fence_margin_ms: int
     host: str = ""  # the name of its machine
+    log_keep_ms: int = 86_400_000
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -97,6 +97,7 @@ class LocalNodeApi:
             session_timeout_ms=config.session_timeout_ms,
             fence_margin_ms=config.fence_margin_ms,
             host=socket.gethostname(),
+            log_keep_ms=config.log_keep_ms,
         )
 
     @property

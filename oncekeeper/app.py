@@ -31,6 +31,7 @@ from oncekeeper.errors import (
     NoCluster,
     SubmitFailed,
     UnknownSubmit,
+    UnknownTask,
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
@@ -651,8 +652,19 @@ class App:
             client = self._clients[""] = follower._newest()
         return client
 
-    def handle(self, task_id: TaskId | str) -> Handle[Any]:
-        """Returns the handle of a task that was submitted earlier, by its ``id`` (a text) or ``task_id``."""
+    def handle(
+        self, task_id: TaskId | str | None = None, *, key: str | None = None, queue: str | None = None
+    ) -> Handle[Any]:
+        """Returns the handle of a task that was submitted earlier, by its ``id`` (a text), ``task_id`` or ``key``.
+
+        Each queue has keys of its own. Without ``queue``, this asks the cluster about the queues of all handlers.
+        It raises UnknownTask if none has the key, and InvalidTask if several have it.
+        """
+        if key is not None and task_id is None:
+            check_key(key)
+            return self._handle_of_key(key) if queue is None else self.handle(keyed_id(queue, key))
+        if task_id is None or key is not None or queue is not None:
+            raise TypeError("handle() takes either an id, or key= and perhaps queue=")
         if self.outbox is None:
             return self.client.handle(task_id)
         if not self.outbox.takes_submits:
@@ -661,6 +673,20 @@ class App:
         # The task may still be a row, or the program has only the database. It can use the handle in ``after``.
         client = self.outbox.late_client(lambda: self.client)
         return Handle(client, parse_id(task_id) if isinstance(task_id, str) else task_id)
+
+    def _handle_of_key(self, key: str) -> Handle[Any]:
+        queues = sorted({"default", *(handler.queue for handler in self.handlers.values())})
+        found: dict[str, Handle[Any]] = {}
+        for queue in queues:
+            with suppress(UnknownTask):
+                handle = self.handle(keyed_id(queue, key))
+                handle.status()
+                found[queue] = handle
+        if not found:
+            raise UnknownTask(f"no task with the key {key!r} is known in the queues {', '.join(queues)}")
+        if len(found) > 1:
+            raise InvalidTask("key", f"{key!r} is in the queues {', '.join(found)}: choose one with queue=")
+        return found.popitem()[1]
 
     def wall_ms(self) -> int:
         """Returns the time by the client's clock, which is virtual in tests. Needs no cluster."""

@@ -23,6 +23,7 @@ from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.memory import executed_set
 from oncekeeper.chaos.bench.nodes import BenchNodes, new_cluster, running_nodes
 from oncekeeper.chaos.bench.processes import load, machine
+from oncekeeper.chaos.bench.search import search
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
 from oncekeeper.chaos.harness.waiting import NotInTime
@@ -42,7 +43,8 @@ ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {
 """The groups that are measured on one cluster, one after the other."""
 MEMORY = "memory"  # needs no cluster
 LIVE = "live"  # its nodes run an application of its own
-GROUPS = (LIVE, *ON_NODES, MEMORY)
+SEARCH = "search"  # it fills the log while no node runs
+GROUPS = (LIVE, *ON_NODES, SEARCH, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -120,6 +122,9 @@ def _rows_of_nodes(
                     with Client(cluster.dir) as client:
                         bench_app.app.use(client)
                         yield from _named(group, measure(plan, nodes))
+    if SEARCH in groups:
+        report(SEARCH)
+        yield from _named(SEARCH, search(plan, cluster))
 
 
 def _named(group: str, rows: Iterable[BenchRow]) -> Iterator[BenchRow]:

@@ -31,6 +31,16 @@ class TasksQuery(LocalQuery):
     ] = ""
     queue: Annotated[Text, Meta(description="only this queue")] = ""
     handler: Annotated[Text, Meta(description="only this handler")] = ""
+    text: Annotated[
+        str,
+        Meta(
+            max_length=1000,
+            description="only tasks that have each of these words in their arguments or key, or as a part of the "
+            "handler's name. `order_id:4711` names the argument",
+        ),
+    ] = ""
+    key: Annotated[str, Meta(max_length=512, description="only this idempotency key, in any queue")] = ""
+    arguments: Annotated[bool, Meta(description="1: also return each task's key and arguments")] = False
     error: Annotated[Text, Meta(description="only attempts whose error contains this text")] = ""
     cause: Annotated[Text, Meta(description="only attempts that failed for this cause of /v1/errors")] = ""
     since: Annotated[
@@ -52,21 +62,22 @@ class TasksQuery(LocalQuery):
 async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> TasksAnswer | Page:
     """Find tasks
 
-    Tasks that have ended come newest first. Without `state`, it finds the tasks that have had an attempt. Continue
-    while there is a `next`, even after an empty page.
+    Tasks that have ended come newest first. Without `state`, `text` and `key`, it finds the tasks that have had an
+    attempt. Continue while there is a `next`, even after an empty page.
     """
     wanted = msgspec.convert(query, WantedTasks, from_attributes=True)
     if query.state in PART_OF:
         wanted = msgspec.structs.replace(wanted, state=PART_OF[query.state], shown_as=query.state)
     if query.uncopied and not query.local:
         raise ApiError(400, "uncopied: needs local=1", "uncopied")
+    if query.local and (query.text or query.key or query.arguments):
+        raise ApiError(400, "local: takes neither text nor key nor arguments", "local")
     if query.local:
         return await asyncio.to_thread(own_page, node, wanted, wanted.after)
 
     def path(after: str, uncopied: bool) -> str:
-        same = {
-            name: text for name, text in request.query.items() if name not in ("after", "local", "uncopied")
-        }
+        ours = ("after", "local", "uncopied", "arguments", "text", "key")
+        same = {name: text for name, text in request.query.items() if name not in ours}
         if wanted.shown_as:
             same["state"] = wanted.state  # nodes of earlier releases know only this word
         if uncopied:

@@ -38,16 +38,25 @@ async def own_attempts(node: NodeApi, ids: Sequence[TaskId]) -> AttemptsAnswer:
 
 async def attempts_of(node: NodeApi, ids: Sequence[TaskId]) -> dict[TaskId, list[Attempt]]:
     """Returns the attempts of each task, the oldest first. Those on nodes that do not answer are missing."""
+    return (await attempts_and_silent(node, ids))[0]
+
+
+async def attempts_and_silent(
+    node: NodeApi, ids: Sequence[TaskId]
+) -> tuple[dict[TaskId, list[Attempt]], dict[str, str]]:
+    """Also returns, for each node that gave no good answer, the reason."""
     found: dict[TaskId, list[Attempt]] = {task_id: [] for task_id in ids}
+    silent: dict[str, str] = {}
     for at in range(0, len(ids), ASKED_MAX):
         some = ids[at : at + ASKED_MAX]
         path = f"/v1/attempts?ids={','.join(map(id_text, some))}"
-        own, (answers, _) = await asyncio.gather(
+        own, (answers, missing) = await asyncio.gather(
             own_attempts(node, some), ask_all(node, path, AttemptsAnswer)
         )
+        silent |= missing
         for attempt in (each for answer in (own, *answers.values()) for each in answer.attempts):
             found[next(iter(attempt.ids))].append(attempt)
-    return {task_id: sorted(some, key=lambda each: each.fence) for task_id, some in found.items()}
+    return {task_id: sorted(some, key=lambda each: each.fence) for task_id, some in found.items()}, silent
 
 
 def last_failure(attempts: Sequence[Attempt]) -> Attempt | None:

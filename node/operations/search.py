@@ -8,6 +8,7 @@
     cancelled                   in this node's record of the ledger's decisions
     executed, or no state       in the work histories of all nodes, or in PostgreSQL, newest first
     any, with a cause or error  also in the histories, unless the row of a task has an error of its own
+    any, with a text or key     in all messages that the log has (search_text.py)
 
 Each source applies all filters. A filter that cannot be applied is refused, because people act on what they find.
 
@@ -27,8 +28,10 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, faults_of, fresh
 from oncekeeper.node.history.model import NoCursor
 from oncekeeper.node.operations.lookup import BROUGHT_BACK
+from oncekeeper.node.operations.search_arguments import add_arguments
 from oncekeeper.node.operations.search_decided import of_cancelled
 from oncekeeper.node.operations.search_history import PagePath, of_files, of_history
+from oncekeeper.node.operations.search_text import search_text
 from oncekeeper.node.operations.search_waiting import of_store_and_log, shown_state
 from oncekeeper.node.operations.suspects import find_suspects
 from oncekeeper.node.operations.texts import when
@@ -46,6 +49,8 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
         raise ApiError(
             400, "due_before: needs state=delayed, and takes neither error nor cause", "due_before"
         )
+    if wanted.text or wanted.key:
+        return await search_text(node, wanted)
     silent: dict[str, str] = {}
     has_own_error = wanted.state in ("dead", "suspect", "blocked")
     is_history = wanted.state in ("executed", "") or wanted.cause or (wanted.error and not has_own_error)
@@ -69,6 +74,8 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
     rows = [row for row in rows if wanted.shown_as in ("", row.state_name)]
     for row in rows:
         row.state_name = state_name(row.state_name)
+    if wanted.arguments:
+        await add_arguments(node, rows)
     return TasksAnswer(rows, following, sorted(silent), faults_of(silent))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from oncekeeper.node.api import Faults
 from oncekeeper.node.history.model import (
@@ -22,6 +22,8 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     queue: str = ""
     handler: str = ""
+    text: str = ""
+    key: str = ""
     error: str = ""
     cause: str = ""
     since: int = 0
@@ -30,6 +32,7 @@ class WantedTasks(msgspec.Struct, frozen=True, kw_only=True):
     limit: int
     after: str = ""
     uncopied: bool = False
+    arguments: bool = False
     shown_as: str = ""
     """A key of PART_OF: only those tasks in ``state`` that people see under this name."""
 
@@ -62,6 +65,19 @@ class TaskRow(msgspec.Struct):
     ended: str | None = None
     error: str | None = None
     state_name: Annotated[str, Meta(description='for people, such as "retrying" or "in doubt"')] = ""
+    key: Annotated[str | None, Meta(description="with `text`, `key` or `arguments`")] | UnsetType = UNSET
+    arguments: (
+        Annotated[str | None, Meta(description="likewise: the beginning of their JSON")] | UnsetType
+    ) = UNSET
+
+
+class Searched(msgspec.Struct):
+    """How far a search by `text` or `key` has looked, with all its pages so far."""
+
+    back_to: Annotated[
+        str | None, Meta(description="if there is a `next`: older tasks were not looked at yet")
+    ]
+    summary: Annotated[str, Meta(description="for people")]
 
 
 class TasksAnswer(msgspec.Struct):
@@ -69,6 +85,7 @@ class TasksAnswer(msgspec.Struct):
     next: str | None
     unreachable: list[str]
     faults: Faults = {}
+    searched: Searched | UnsetType = UNSET
 
 
 Found = tuple[list[TaskRow], str | None]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import islice
 from random import Random
+from typing import Any
 
 from tests.applications import windows
 from tests.applications.audit import Audited
@@ -15,6 +17,7 @@ from tests.applications.lists import Lists, all_searches
 
 SIMPLEST = 33
 """The searches of each state without a filter, by queue and by handler. The API is always asked these."""
+TEXT_SEARCHES = 6
 COMPLAINTS_MAX = 30
 
 
@@ -58,6 +61,36 @@ def _complaints(
         lists = Lists(ask, tasks, random, cluster.is_indexed)
         yield from (f"{name}, {text}" for search in some for text in lists.wrong(*search))
     yield from _of_single_tasks(cluster, tasks)
+    yield from _of_searches(cluster, tasks, random)
+
+
+def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> Iterator[str]:
+    """Searches for one task of each kind by its handler and state, by an argument, and by its key."""
+    ask = windows.api(cluster)
+
+    def found(**query: object) -> list[dict[str, Any]]:
+        rows, page = [], {"next": ""}
+        while page["next"] is not None:
+            page = ask("/v1/tasks", {**query, "limit": 200, "after": page["next"]})
+            rows += page["tasks"]
+        return rows
+
+    kinds = list({(each.state, each.shown_as, each.id[0] == "k"): each for each in tasks}.values())
+    for task in random.sample(kinds, min(len(kinds), TEXT_SEARCHES)):
+        state, names = task.shown_as or task.state, {"handler": task.handler}
+        rows = found(text=task.handler.removeprefix("drawn."), state=state, **names)
+        ids = sorted(row["id"] for row in rows)
+        alike = (
+            each for each in tasks if each.handler == task.handler and state in (each.state, each.shown_as)
+        )
+        if (ids if cluster.is_indexed else sorted(set(ids))) != sorted(each.id for each in alike):
+            yield f"the search for the handler and state of {task} finds {len(ids)} tasks: {ids[:10]}"
+        for row in (row for row in rows if row["id"] == task.id):
+            numbers = re.findall(r'"(\w+)": ?(\d+)[,}]', row["arguments"])
+            queries = [{"text": f"{name}:{value}", **names} for name, value in numbers[:1]]
+            for query in queries + [{"key": row["key"]}] * bool(row["key"]):
+                if task.id not in [each["id"] for each in found(**query)]:
+                    yield f"the search {query} lacks {task}"
 
 
 def _of_single_tasks(cluster: Cluster, tasks: Sequence[Audited]) -> Iterator[str]:

@@ -63,7 +63,7 @@ async def test_who_is_not_signed_in_gets_the_page_and_nothing_else() -> None:
             assert page.status == 200
             assert "script-src 'self'" in page.headers["Content-Security-Policy"]
         reads = [path.format(id="5") for path in READS]
-        for path in (*reads, "/v1/me", "/v1/stream", "/v1/key"):
+        for path in (*reads, "/v1/me", "/v1/stream"):
             async with browser.get(path) as answer:
                 assert (path, answer.status) == (path, 401)
         before = len(node.asked)

@@ -27,6 +27,7 @@ from oncekeeper.log.port import (
     TaskLog,
     TaskResult,
 )
+from oncekeeper.log.sifting import has_needles, sift
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 
 NOW_MS = 1_800_000_000_000
@@ -458,3 +459,21 @@ def test_the_record_of_the_generation_never_goes_back(log: TaskLog) -> None:
     assert store.put_generation(Generation(progress=Progress(10, 2, 600), horizon_ms=9)) == begun
     done = Generation(number=1, progress=Progress(1 << 50, 3, 0), horizon_ms=8)
     assert [store.put_generation(done), store.put_generation(begun), store.generation()] == [done] * 3
+
+
+def test_sifting_backwards_finds_each_task_with_the_needles_once(log: TaskLog) -> None:
+    bodies = [b'{"a":"x_1"}', b'{"a":"xy2"}', '{"a":"ü"}'.encode(), rb'{"a":"\u00fc"}']
+    for number in range(1, 41):
+        log.append([TaskBatch(handler="h", ids=Ids(((number, 1),)), bodies=(bodies[number % 4],))])
+    log.append([TaskBatch(handler="h", ids=Ids(((44, 40),)), bodies=tuple(bodies * 10))])
+    for needles, rests in (([[b"x_1"]], {0}), ([["ü".encode(), b"\\u"], [b"a"]], {2, 3})):
+        found = []
+        for partition, before in log.ends().items():
+            while before:
+                sifted = sift(log, partition, before, 7, needles)
+                for batch in (item.batch.part(0, before - item.base) for item in sifted.batches):
+                    pairs = zip(batch.ids, batch.bodies, strict=True)
+                    found += [task_id for task_id, body in pairs if has_needles(body, needles)]
+                assert sifted.below < before
+                before = sifted.below
+        assert sorted(found) == [each for each in (*range(1, 41), *range(44, 84)) if each % 4 in rests]

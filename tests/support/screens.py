@@ -55,6 +55,8 @@ def screens(shop: Shop) -> dict[str, str]:
         **{f"task-{name}": f"task/{task}" for name, task in shop.tasks.items()},
         "charts": "charts",
         "charts-week": "charts?period=week&queue=payments",
+        "search-found": "tasks?q=4711",
+        "search-none": "tasks?q=order_id%3A47110",
         "overview": "",
     }
 

@@ -98,6 +98,10 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
             assert told["attempts"][-1]["result"] == MARKER
             assert told["body"] in ({"text": MARKER}, None), "Kafka does not find tasks that have ended"
         assert [each["id"] for each in call("task", "list", "--error", MARKER[::-1])["tasks"]] == [failed]
+        found = {row["id"]: row for row in call("task", "list", f"text:{MARKER}", "--limit", "1000")["tasks"]}
+        assert {first, failed, delayed, doubt, later} <= found.keys()
+        assert MARKER in found[first]["arguments"]
+        assert call("task", "show", MARKER)["id"] == call("task", "list", "--key", MARKER)["tasks"][0]["id"]
         call("task", "retry", failed)
         eventually("the dead letter runs again", lambda: len(shown(failed)["attempts"]) == 2)
         assert call("schedule", "list")["schedules"][0]["body"] == {"text": MARKER}

@@ -56,7 +56,7 @@ export function Jump({ screens, close }: { screens: Goal[]; close: () => void })
           aria-expanded="true"
           aria-controls="goals"
           aria-activedescendant={`goal-${at}`}
-          placeholder="A page, queue, handler, ID or key:order-77"
+          placeholder="A page, queue, handler, ID, key or argument"
           autocomplete="off"
           spellcheck={false}
           ref={(box) => box?.focus()}

@@ -1,8 +1,9 @@
 import "./console.css";
 import { type JSX, render } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { time } from "./format";
 import { Activity } from "./activity";
+import { Search } from "./box";
 import { Bulk } from "./bulk";
 import { Charts } from "./charts";
 import { Delayed } from "./delayed";
@@ -12,7 +13,6 @@ import { Nodes } from "./nodes";
 import { Overview } from "./overview";
 import { filled, isTyping, Shape, Trouble } from "./parts";
 import { People } from "./people";
-import { target } from "./query";
 import { Queues } from "./queues";
 import { Schedules } from "./schedules";
 import * as shared from "./state";
@@ -107,44 +107,6 @@ function Settings() {
         Sign out ({me.value?.name})
       </button>
     </div>
-  );
-}
-
-function Search() {
-  const box = useRef<HTMLInputElement>(null);
-  const { path, query } = shared.place.value;
-  const line = path[0] === "tasks" ? (query.get("q") ?? "") : "";
-  const [error, setError] = useState("");
-  useEffect(() => {
-    if (box.current) box.current.value = line;
-    setError("");
-  }, [line, path[0]]);
-  const find = async (event: Event) => {
-    event.preventDefault();
-    try {
-      shared.go(await target(box.current?.value ?? ""));
-      setError("");
-      box.current?.blur();
-    } catch (trouble) {
-      setError(shared.reason(trouble));
-    }
-  };
-  return (
-    <form class="search" role="search" onSubmit={find}>
-      <Shape of="search" />
-      <input
-        ref={box}
-        id="search"
-        type="text"
-        autocomplete="off"
-        spellcheck={false}
-        placeholder="Search tasks: ID, key:order-77, state:dead-letter, since:2h, or error text"
-        aria-label="Find tasks"
-        onKeyDown={(event) => event.key === "Escape" && box.current?.blur()}
-      />
-      <kbd>/</kbd>
-      {error && <output class="trouble">{error}</output>}
-    </form>
   );
 }
 

@@ -1,7 +1,7 @@
-// The search line: `state:dead handler:shop.charge error:"refused by" since:2h`. A bare word is looked for in errors.
-import { get, part } from "./api";
+// The search line: `4711 state:dead error:"refused by" since:2h`. Other words are looked for in arguments, keys and handlers.
+import { get, part, Refusal } from "./api";
 import { search } from "./state";
-import { STATES } from "./types";
+import { type Page, STATES } from "./types";
 
 const WORDS: Record<string, string> = {
   doubt: "suspect",
@@ -11,27 +11,27 @@ const WORDS: Record<string, string> = {
   failed: "dead",
   done: "executed",
 };
-const NAMES = ["state", "handler", "queue", "error", "cause", "since", "until"] as const;
-const ID = /^(\d{1,19}|k[0-9a-f]{32})$/;
+const NAMES = ["key", "state", "handler", "queue", "error", "cause", "since", "until"] as const;
+export const FILTERS: readonly string[] = NAMES;
+export const STATE_WORDS = "waiting delayed paused blocked running retrying in-doubt executed dead-letter cancelled".split(" ");
+const KEYED_ID = /^k[0-9a-f]{32}$/;
 const UNITS: Record<string, number> = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 
-export type Words = Partial<Record<(typeof NAMES)[number] | "key", string>>;
+/** `text`: all other words, as they were typed. The node reads them. */
+export type Words = Partial<Record<(typeof NAMES)[number] | "text", string>>;
 
 export class Unclear extends Error {}
 
+const TERM = /(?:([^\s:"]+):)?(?:"((?:[^"\\]|\\.)*)"?|(\S+))/g;
+
 export function parse(line: string): Words {
   const found: Words = {};
-  const bare: string[] = [];
-  for (const match of line.matchAll(/(?:([a-z]+):)?(?:"((?:[^"\\]|\\.)*)"?|(\S+))/g)) {
-    const [, name, quoted, plain] = match;
-    const value = quoted?.replace(/\\(.)/g, "$1") ?? plain ?? "";
-    if (!name) bare.push(value);
-    else if (name === "key" || NAMES.includes(name as (typeof NAMES)[number])) found[name as keyof Words] = value;
-    else if (name.length > 1) throw new Unclear(`There is no filter “${name}:”. Use ${NAMES.join(", ")} or key.`);
-    else bare.push(`${name}:${value}`);
+  const text: string[] = [];
+  for (const [whole, name, quoted, plain] of line.matchAll(TERM)) {
+    if (name && FILTERS.includes(name)) found[name as keyof Words] = quoted?.replace(/\\(.)/g, "$1") ?? plain ?? "";
+    else text.push(whole);
   }
-  if (bare.length) found.error = [found.error, ...bare].filter(Boolean).join(" ");
-  return found;
+  return text.length ? { text: text.join(" "), ...found } : found;
 }
 
 const WRITTEN: Record<string, string> = { suspect: "in-doubt", dead: "dead-letter" };
@@ -39,7 +39,7 @@ const WRITTEN: Record<string, string> = { suspect: "in-doubt", dead: "dead-lette
 export function write(words: Words): string {
   return Object.entries(words.state ? { ...words, state: WRITTEN[words.state] ?? words.state } : words)
     .filter(([, value]) => value)
-    .map(([name, value]) => `${name}:${/[\s"]/.test(value) ? JSON.stringify(value) : value}`)
+    .map(([name, value]) => (name === "text" ? value : `${name}:${/[\s"]/.test(value) ? JSON.stringify(value) : value}`))
     .join(" ");
 }
 
@@ -56,7 +56,7 @@ export function params(words: Words): Record<string, string> {
     throw new Unclear("state: must be waiting, delayed, paused, blocked, running, retrying, in-doubt, executed, dead-letter or cancelled");
   }
   const asked: Record<string, string> = {};
-  for (const name of ["handler", "queue", "error", "cause"] as const) if (words[name]) asked[name] = words[name];
+  for (const name of ["text", "key", "handler", "queue", "error", "cause"] as const) if (words[name]) asked[name] = words[name];
   for (const name of ["since", "until"] as const) if (words[name]) asked[name] = moment(words[name], name);
   return state ? { ...asked, state } : asked;
 }
@@ -70,22 +70,42 @@ function moment(text: string, name: string): string {
 
 /** The same search in a terminal. */
 export function command(line: string): string {
-  const words = parse(line);
+  const { text, ...words } = parse(line);
   const state = stateOf(words);
+  const terms = (text?.match(TERM) ?? []).map(quoted);
   const options = Object.entries({ ...words, state }).flatMap(([name, value]) => (value ? [`--${name} ${quoted(value)}`] : []));
-  return ["oncekeeper task list", ...options].join(" ");
+  return ["oncekeeper task list", ...options, ...(terms.some((term) => term.startsWith("-")) ? ["--"] : []), ...terms].join(" ");
 }
 
 function quoted(text: string): string {
   return /^[\w.:@%+=/-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`;
 }
 
-/** Where the line leads: a single id or key opens its task, everything else is a search. */
+/** A page of tasks with their arguments. A node of an earlier release gives it without them, and cannot search. */
+export async function getTasks(query: Record<string, string | number | undefined>): Promise<Page> {
+  try {
+    return await get<Page>("v1/tasks", { ...query, arguments: 1 });
+  } catch (error) {
+    if (!(error instanceof Refusal && error.message.includes("unknown parameter"))) throw error;
+    if (query.text || query.key) throw new Unclear("A node of an earlier release has answered. It cannot search by text or key.");
+    return get<Page>("v1/tasks", query);
+  }
+}
+
+/** Where the line leads: an id or a key opens its task if no other task matches. Everything else is a search. */
 export async function target(line: string): Promise<string> {
   const text = line.trim();
-  if (ID.test(text)) return `task/${text}`;
-  const { key, queue } = parse(text);
-  if (!key) return search(text);
-  const { id } = await get<{ id: string }>("v1/key", { key, queue });
-  return `task/${part(id)}`;
+  if (KEYED_ID.test(text)) return `task/${text}`;
+  const words = parse(text);
+  const isNumber = /^\d{1,19}$/.test(text);
+  if (!isNumber && !words.key) return search(text);
+  try {
+    const page = await getTasks({ ...params(words), limit: 2 });
+    const [first, second] = page.tasks;
+    // If there is a next page, the number may still be an argument of an older task.
+    return first && !second && (words.key || (first.id === text && !page.next)) ? `task/${part(first.id)}` : search(text);
+  } catch (error) {
+    if (isNumber) return `task/${text}`;
+    throw error;
+  }
 }

@@ -1,10 +1,9 @@
 import { Component, createRef } from "preact";
 import { useCallback, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
-import { get } from "./api";
 import { ForAll } from "./bulk";
 import { between, countOf, epoch, fromNow, fullTime, number, span, tasks, time } from "./format";
 import { Act, Copy, Empty, Id, Missing, shownState, StateOf, Trouble, useAsked, useKeys, wordFor, WORDS } from "./parts";
-import { command, params, parse, stateOf, write } from "./query";
+import { command, getTasks, params, parse, stateOf, write } from "./query";
 import { Sentence } from "./sentence";
 import { go, many, picture, place, reason, search, soon } from "./state";
 import { type Column, Heads, PartlySorted, useSorting } from "./table";
@@ -14,12 +13,14 @@ import { Views } from "./views";
 const PAGE = 50;
 const MORE = 250;
 const AGAIN_MS = 2000;
+const REST = 50; // a search by text reads the whole log, so it is repeated only after this many times its duration
 const LOOK_ON_MS = 300;
 
 interface Shown {
   line: string;
   rows: Row[];
   next: string | null;
+  searched?: string; // how far a search by text has looked
   gone: Set<string>; // rows that the search no longer finds: their state has changed
 }
 
@@ -28,6 +29,8 @@ const COLUMNS: Column<Row>[] = [
   { name: "State", by: (row) => WORDS[shownState(row)] },
   { name: "ID", by: (row) => row.id },
   { name: "Handler", by: (row) => row.handler },
+  { name: "Arguments", kind: "wide arguments", by: argumentsOf },
+  { name: "Key", kind: "key", by: (row) => row.key ?? null },
   { name: "Queue", kind: "extra", by: (row) => row.queue },
   { name: "Node", kind: "extra node", by: (row) => row.node },
   { name: "Attempt", kind: "extra right attempt", by: (row) => row.attempt },
@@ -36,11 +39,17 @@ const COLUMNS: Column<Row>[] = [
   { name: "Time", kind: "right", hint: "When it ended, started, is due or was submitted", by: (row) => epoch(timeOf(row)) },
 ];
 
+/** `{"order_id":4711,"to":"ida"}` becomes `order_id: 4711, to: "ida"`. The JSON may be cut off anywhere. */
+function argumentsOf(row: Row): string {
+  const inner = (row.arguments ?? "").trim().replace(/^\{|\}$/g, "");
+  return inner.replace(/"((?:[^"\\]|\\.)*)(?:"(\s*:\s*)?|$)|,\s*/g, (whole, name, colon) => (colon ? `${name}: ` : whole.startsWith(",") ? ", " : whole));
+}
+
 /** The classes that hide the columns in which no row has a value. */
 function emptyColumns(rows: Row[]): string {
-  const fields = { node: "node", attempt: "attempt", error: "error", took: "started" } as const;
+  const fields = { arguments: "arguments", key: "key", node: "node", attempt: "attempt", error: "error", took: "started" } as const;
   return Object.entries(fields)
-    .flatMap(([name, field]) => (rows.some((row) => row[field]) ? [] : [`no-${name}`]))
+    .flatMap(([name, field]) => (rows.some((row) => row[field] && row[field] !== "{}") ? [] : [`no-${name}`]))
     .join(" ");
 }
 
@@ -72,13 +81,13 @@ export function Tasks() {
 /** A page of the API ends after a number of tasks looked at, so it may have few that match. Then look on for a moment. */
 async function find(query: Record<string, string>, wanted: number, after?: string | null): Promise<Page> {
   const began = performance.now();
-  let page = await get<Page>("v1/tasks", { ...query, limit: wanted, after: after ?? undefined });
+  let page = await getTasks({ ...query, limit: wanted, after: after ?? undefined });
   const found = [...page.tasks];
   while (page.next && found.length < wanted && performance.now() - began < LOOK_ON_MS) {
-    page = await get<Page>("v1/tasks", { ...query, limit: 4 * wanted, after: page.next });
+    page = await getTasks({ ...query, limit: 4 * wanted, after: page.next });
     found.push(...page.tasks);
   }
-  return { ...page, tasks: found };
+  return { ...page, tasks: [...new Map(found.map((row) => [row.id, row])).values()] };
 }
 
 function States({ line }: { line: string }) {
@@ -89,8 +98,8 @@ function States({ line }: { line: string }) {
   return (
     <div class="tabs">
       <h1 class="unseen">Tasks</h1>
-      <a href={`#/${search(write({ ...words, state: "" }))}`} aria-current={chosen ? undefined : "true"} title="Tasks that have run, the newest first">
-        recent runs
+      <a href={`#/${search(write({ ...words, state: "" }))}`} aria-current={chosen ? undefined : "true"} title="The newest first">
+        {words.text || words.key ? "all states" : "recent runs"}
       </a>
       {STATES.map((state) => (
         <a
@@ -109,7 +118,19 @@ function States({ line }: { line: string }) {
 }
 
 function List({ line, query }: { line: string; query: Record<string, string> }) {
-  const first = useAsked(() => find(query, PAGE), line, AGAIN_MS);
+  const isText = Boolean(query.text || query.key);
+  const last = useRef<{ page: Page; until: number } | null>(null);
+  const first = useAsked(
+    async () => {
+      const began = performance.now();
+      if (last.current && began < last.current.until) return last.current.page;
+      const page = await find(query, PAGE);
+      if (isText) last.current = { page, until: began + REST * (performance.now() - began) };
+      return page;
+    },
+    line,
+    AGAIN_MS,
+  );
   const [shown, show] = useState<Shown | null>(null);
   const [picked, pick] = useState<Set<string>>(new Set());
   const [cursor, moveTo] = useState(-1);
@@ -120,7 +141,8 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   useLayoutEffect(() => {
     if (!fresh) return;
     show((before) => {
-      if (!before?.rows.length) return { line, rows: fresh.tasks, next: fresh.next, gone: new Set() };
+      if (isText && before && !before.rows.length && !fresh.tasks.length) return before; // it may have looked further
+      if (!before?.rows.length) return { line, rows: fresh.tasks, next: fresh.next, searched: fresh.searched?.summary, gone: new Set() };
       const now = new Map(fresh.tasks.map((row) => [row.id, row]));
       const isWhole = fresh.next === null;
       const gone = new Set(isWhole ? before.rows.filter((row) => !now.has(row.id)).map((row) => row.id) : before.gone);
@@ -135,14 +157,14 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   const known = new Set(rows.map((row) => row.id));
   const newer = fresh?.tasks.filter((row) => !known.has(row.id)).length ?? 0;
   const showNewer = () => {
-    if (fresh) show({ line, rows: fresh.tasks, next: fresh.next, gone: new Set() });
+    if (fresh) show({ line, rows: fresh.tasks, next: fresh.next, searched: fresh.searched?.summary, gone: new Set() });
     moveTo(-1);
   };
   const more = async () => {
     try {
       const page = await find(query, MORE, shown?.next);
       const added = page.tasks.filter((row) => !known.has(row.id));
-      show((before) => before && { ...before, rows: [...before.rows, ...added], next: page.next });
+      show((before) => before && { ...before, rows: [...before.rows, ...added], next: page.next, searched: page.searched?.summary });
       setTrouble("");
     } catch (error) {
       setTrouble(reason(error));
@@ -221,8 +243,8 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
       )}
       {shown && !rows.length ? (
         <Empty>
-          {shown.next ? "No matching task was found so far." : query.state ? "No task matches." : `No task that has run${line ? " matches" : " is recorded"}.`}
-          {!query.state && " To see tasks that have not run yet, choose a state above."}
+          {shown.next ? "No matching task was found so far." : query.state || isText ? "No task matches." : `No task that has run${line ? " matches" : " is recorded"}.`}
+          {!query.state && !isText && " To see tasks that have not run yet, choose a state above."}
         </Empty>
       ) : !shown ? (
         !first.error && <div class="loading" />
@@ -256,9 +278,17 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
           </table>
         </section>
       )}
+      {shown?.searched && (
+        <p class="searched soft">
+          <Sentence text={shown.searched} />{" "}
+          {query.text && !query.error && (
+            <a href={`#/${search(write({ ...parse(line), text: "", error: query.text.replaceAll('"', "") }))}`}>Search errors instead</a>
+          )}
+        </p>
+      )}
       {shown?.next && (
         <button type="button" class="more" onClick={more}>
-          {rows.length ? "Load more" : "Search further"}
+          {rows.length && !isText ? "Load more" : "Search further"}
         </button>
       )}
     </>
@@ -388,6 +418,12 @@ class Line extends Component<LineProps> {
           <Id id={row.id} />
         </td>
         <td>{row.handler ?? <span class="faint">–</span>}</td>
+        <td class="wide arguments" title={row.arguments ?? undefined}>
+          {argumentsOf(row)}
+        </td>
+        <td class="soft key" title={row.key ?? undefined}>
+          {row.key}
+        </td>
         <td class="extra soft">{row.queue}</td>
         <td class="extra soft node">{row.node}</td>
         <td class="extra soft right attempt">{row.attempt}</td>

@@ -150,9 +150,12 @@ export interface Row {
   started: string | null;
   ended: string | null;
   error: string | null;
+  key?: string | null;
+  arguments?: string | null; // the beginning of their JSON
 }
 
 export interface Page extends Gathered {
+  searched?: { summary: string };
   tasks: Row[];
   next: string | null;
 }

@@ -275,6 +275,9 @@ class PostgresLog(TableLog):
                     return self._rows(statement, values)
             raise LogUnusable(self._text(error)) from error
 
+    def _containing(self, text: bytes) -> tuple[str, object]:
+        return "message LIKE ?", b"%" + text.replace(b"\\", b"\\\\").replace(b"_", b"\\_") + b"%"
+
     def _is_writing(self, connection: Connection) -> bool:
         return connection.raw.pgconn.pipeline_status != 0
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cache
 from itertools import chain
 from typing import Any
@@ -49,6 +49,7 @@ from oncekeeper.log.port import (
     page_length,
 )
 from oncekeeper.log.sealed_parking import open_parked, results_of, seal_parked, show_parked
+from oncekeeper.log.sifting import Needles, Sifted, has_needles
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
 from oncekeeper.log.tables.retention import Retention
@@ -64,6 +65,7 @@ from oncekeeper.message.envelope import (
 
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once
+_SIFTED = 500  # rows that ``sift`` decodes at once
 _RESULT = "result"
 _RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
 _SWAP_GENERATION = (
@@ -119,6 +121,10 @@ class TableLog:
         """Returns (place, count, stored_ms, crc, message) of the rows from the one with ``offset`` on: all, or at
         least as many as a read with these bounds needs."""
         raise NotImplementedError
+
+    def _containing(self, text: bytes) -> tuple[str, object]:
+        """Returns the condition that ``message`` has this text, and the value for it."""
+        return "CAST(message AS TEXT) GLOB ?", f"*{text.decode()}*"  # in SQLite, twice as fast as instr()
 
     def present(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Returns those rows of delayed tasks whose places are still valid."""
@@ -361,6 +367,42 @@ class TableLog:
             if len(batch) == 1 and next(iter(batch.ids)) == task_id:
                 located.append(Located(place >> SHIFT, (place & OFFSETS) + at, batch))
         return located
+
+    def sift(self, partition: int, before: int, tasks_max: int, needles: Needles) -> Sifted:
+        low = partition << SHIFT
+        first = self._rows(
+            "SELECT place, stored_ms FROM batches WHERE place >= ? AND place <= ? ORDER BY place DESC LIMIT 1",
+            (low, low + min(before, OFFSETS) - tasks_max),
+        )
+        start, stored_ms = first[0] if first else (low, 0)
+        where, values = "place >= ? AND place < ?", list[object]((start, low + min(before, OFFSETS)))
+        # The database cannot look into encrypted messages, and it must not learn what people search for in them.
+        for group in () if self.ring.ids else needles:
+            conditions = [self._containing(text) for text in group]
+            where += f" AND ({' OR '.join(condition for condition, _ in conditions)})"
+            values += (value for _, value in conditions)
+        sizes = self._rows(
+            f"SELECT place, length(message), stored_ms FROM batches WHERE {where}"
+            f" ORDER BY place DESC LIMIT {_SIFTED}",
+            values,
+        )
+        places = [row[0] for row in sizes[: page_length(row[1] for row in sizes)]]
+        if len(places) < len(sizes) or len(sizes) == _SIFTED:
+            start, _, stored_ms = sizes[len(places) - 1]
+        return Sifted(self._sifted(places, needles) if places else [], start & OFFSETS, stored_ms)
+
+    def _sifted(self, places: Sequence[int], needles: Needles) -> list[Fetched]:
+        found = []
+        for place, count, stored_ms, crc, message in self._rows(
+            "SELECT place, count, stored_ms, crc, message FROM batches"
+            f" WHERE place IN ({','.join('?' * len(places))}) ORDER BY place DESC",
+            places,
+        ):
+            with suppress(InvalidTask):  # damaged; the node that reads the partition reports it
+                if not self.ring.ids or has_needles(self.ring.open(message), needles):
+                    batch, _ = self._decoded(crc, message, count)
+                    found.append(Fetched(place >> SHIFT, place & OFFSETS, batch, stored_ms))
+        return found
 
     # --- the generation (oncekeeper/log/generation.py) -------------------------------------------------------
 

@@ -1,0 +1,88 @@
+"""Asks for lists of tasks, and finds a task by its key or by the id that Celery gave it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from oncekeeper.cli.api import Api
+from oncekeeper.cli.output import CliError
+
+SEARCH_S = 10.0
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+Page = dict[str, Any]
+
+
+def search_text(words: list[str]) -> str:
+    """Joins the words of a command line. One that has spaces stays one term, as the shell's quotes meant it."""
+
+    def term(word: str) -> str:
+        if '"' in word or not re.search(r"\s", word):
+            return word
+        name = re.match(r"(?:[^\s:]+:)?", word)[0]  # type: ignore[index]
+        return name + '"' + word.removeprefix(name).replace("\\", "\\\\") + '"'
+
+    return " ".join(map(term, words))
+
+
+def found_tasks(api: Api, limit: int, after: str | None, **query: object) -> Page:
+    """Returns up to ``limit`` tasks as one page."""
+    found: Page = {"tasks": [], "unreachable": []}
+    for page in _pages(api, limit, after, query):
+        found = page | {
+            "tasks": list({row["id"]: row for row in found["tasks"] + page["tasks"]}.values()),
+            "unreachable": sorted({*found["unreachable"], *page["unreachable"]}),
+            "faults": found.get("faults", {}) | page.get("faults", {}),
+        }
+    return found
+
+
+def _pages(api: Api, limit: int, after: str | None, query: dict[str, object]) -> Iterator[Page]:
+    """A node looks only at some tasks for each request, so a page with a filter may be short although more tasks
+    match. Then this asks again, for up to SEARCH_S."""
+    deadline = time.monotonic() + SEARCH_S
+    while True:
+        try:
+            page = api.get("/v1/tasks", limit=limit, after=after, **query)
+        except CliError as error:
+            field = error.details.get("field")
+            if "unknown parameter" not in str(error) or field not in ("arguments", "text", "key"):
+                raise
+            if field != "arguments":
+                raise CliError(
+                    "a node of an earlier release has answered: it cannot search by text or key"
+                ) from None
+            query = query | {"arguments": None}
+            page = api.get("/v1/tasks", limit=limit, after=after, **query)
+        yield page
+        limit -= len(page["tasks"])
+        if limit <= 0 or page.get("next") in (None, after) or time.monotonic() > deadline:
+            return
+        after = page["next"]
+
+
+def task_named(api: Api, name: str) -> str:
+    """Returns the id of the task with this key or Celery id. Raises CliError."""
+    key, page = name.removeprefix("key:"), Page()
+    is_uuid = _UUID.fullmatch(name) is not None
+    # Celery's retries have the same id. The newest one comes first.
+    for page in _pages(api, 1000, None, {"text": f"id:{name}"}) if is_uuid else ():
+        for row in page["tasks"]:
+            is_celerys = (row["handler"] or "").startswith("celery.") and row["queue"] != "celery.oncekeeper"
+            if is_celerys and (api.get(f"/v1/tasks/{row['id']}").get("body") or {}).get("id") == name:
+                return str(row["id"])
+    for page in _pages(api, 1000, None, {"key": key}) if key else ():
+        if len(page["tasks"]) > 1:
+            each = ", ".join(f"{row['id']} (queue {row['queue']})" for row in page["tasks"])
+            raise CliError(f"several queues have a task with the key {key!r}; give one of these ids: {each}")
+        if page["tasks"]:
+            return str(page["tasks"][0]["id"])
+    reach = page.get("searched", {}).get("summary", "")
+    what = "the key or Celery id" if is_uuid else "the key"
+    raise CliError(
+        f"found no task with {what} {key!r}, which is not a task id either. {reach} "
+        f"To search the arguments, too: oncekeeper task list {shlex.quote(key)}"
+    )
