@@ -67,8 +67,8 @@ class TaskQueries:
     def tasks(self, state: str = "", **filters: str) -> Iterator[dict[str, Any]]:
         """Yields the tasks in this state, such as "dead". Each has an ``id``, ``handler``, ``state`` and ``error``.
 
-        ``filters``: ``queue``, ``handler``, ``error``, ``cause``, ``since`` and ``until`` (ISO 8601), as for the
-        command `oncekeeper task list`. The program needs a token that may see tasks.
+        ``filters``: ``text``, ``key``, ``queue``, ``handler``, ``error``, ``cause``, ``since`` and ``until``
+        (ISO 8601), as for the command `oncekeeper task list`. The program needs a token that may see tasks.
 
         Raises ClusterUnreachable after the last task if a node did not answer, because it may know more of them.
         """

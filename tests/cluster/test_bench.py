@@ -54,3 +54,9 @@ def test_the_check_finds_records_only_where_a_record_can_begin(tmp_path):
     assert not find_effect(path, 1)
     path.write_bytes(NUMBER.pack(1 << 8) + NUMBER.pack(2))
     assert [find_effect(path, number) for number in (1 << 8, 2, 1, 3)] == [True, True, False, False]
+
+
+@pytest.mark.nightly
+def test_searches_find_what_the_bench_has_stored(tmp_path):
+    found = oncekeeper(tmp_path, "bench", "--quick", "--tasks", "2000", "--only", "search", "--nodes", "1")
+    assert [len(row["samples"]["page_ms"]) for row in found["rows"]] == [1] * 6
