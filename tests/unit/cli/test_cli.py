@@ -231,7 +231,7 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
         (["submit", "shop.x", "--count", "0"], "count=0 must be from 1 to"),
         (["submit", "shop.x", "--count", "2", "--key", "a"], "key=a names one task, so count=2 must be 1"),
         (["submit", "shop.x", "--file", "none.jsonl"], "file=none.jsonl: there is no such file"),
-        (["why", "x1"], "id='x1' must be decimal digits, or 'k' and 32 hexadecimal digits"),
+        (["task", "cancel", "x1"], "id='x1' must be decimal digits, or 'k' and 32 hexadecimal digits"),
         (["task", "list", "--state", "odd"], "Invalid value for '--state'"),
         (["suspect", "rule", "1"], "say either --executed or --not-executed"),
         (["suspect", "rule", "--executed"], "name the tasks, or say --all"),
