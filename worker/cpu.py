@@ -225,14 +225,16 @@ class CpuRunner:
         # The tally takes the tasks in their order. So call catch_up before giving it any later task.
         catch_up = partial(self._catch_up, held, tally)
         now = clock(boot)
-        flush_at = now + FLUSH_NS
+        # Report an isolated task before the next one starts, because that one may crash or hang.
+        flush_ns = 0 if calls.info.kind == "isolated" else FLUSH_NS
+        flush_at = now + flush_ns
         position = -1
         for position, (task_id, body) in enumerate(zip(work.ids, work.bodies, strict=True)):
             if now >= flush_at:
                 if catch_up():
                     now = clock(boot)
                 tally.flush(position, now)
-                flush_at = now + FLUSH_NS
+                flush_at = now + flush_ns
             if now >= lease[0] or now > latest:
                 why = TOO_LATE if now < lease[0] else "the node's lease ran out"
                 catch_up()

@@ -206,6 +206,9 @@ class Journal:
         self._words[LIFE_AT // 8] = until_ns
         self._words[LEASE_AT // 8] = until_ns if may_start else 0
 
+    def forbid_starts(self) -> None:
+        self._words[LEASE_AT // 8] = 0
+
     def set_lossy(self) -> None:
         self._words[LOSSY_AT // 8] = 1
 

@@ -81,8 +81,10 @@ class Dispatcher:
         s, lane = self._settings, self._lanes.of(piece)
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
-        if info.kind == "isolated" or runs_apart:
+        if runs_apart:
             chunk = 1  # each in a process of its own, and not one after the other
+        elif info.kind == "isolated":
+            chunk = lane.isolated_chunk(info)
         elif info.kind == "pulled":
             chunk = s.work_tasks_max  # programs fetch any number of them, also single ones
         work = msgspec.structs.replace(

@@ -58,6 +58,8 @@ RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
 UNKNOWN_KIND = "?"  # the lane of handlers that no worker knows: their tasks become dead letters
 UNKNOWN_SLOTS = 64
 AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
+ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
+ISOLATED_TASKS_MAX = 32
 LEARNED_LOOK_MS = 50
 CANCELLED_LOOK_MS = 1_000
 """A look for cancelled tasks goes over all waiting tasks, so all cancellations of this time share one look."""
@@ -187,6 +189,15 @@ class Lane:
             alone = 1  # measured by another node, or before this one was restarted
         beside = min(int(work_ms * flow.rate(now_ms)), self.slots // 8)
         return max(1, min(tasks_max, max(alone, beside)))
+
+    def isolated_chunk(self, info: HandlerInfo) -> int:
+        """How many isolated tasks one Work holds. A process runs them one after the other, so they must be known to
+        be quick. If one is slow after all, the node takes the others back (node/pools/slot.py)."""
+        # A bound of memory holds for a whole Work. Without ``takes``, the worker is in another language, and may
+        # report a task only when the later ones have ended.
+        if info.memory_bytes or not info.takes or self.length(info.name) != SHORT:
+            return 1
+        return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))
 
     def claims(
         self, paused: frozenset[str], is_rerun: Callable[[str], bool], gate: LimitGate, now_ms: int

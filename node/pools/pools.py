@@ -40,8 +40,8 @@ from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED, PulledTasks
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.pools.run_times import RunTimes
-from oncekeeper.node.pools.slot import UNTOLD, Handed, Slot
-from oncekeeper.node.pools.supervisor import ISOLATED, WorkerSupervisor
+from oncekeeper.node.pools.slot import ISOLATED, UNTOLD, Handed, Slot
+from oncekeeper.node.pools.supervisor import WorkerSupervisor
 from oncekeeper.node.pools.thread_shares import share_of, used
 from oncekeeper.node.pools.waiting_work import WaitingWork
 from oncekeeper.worker.frames import (
@@ -322,7 +322,7 @@ class WorkerPools:
                 ):
                     break  # the next report, hello or release wakes the dispatch again
                 lane.pop(self._run_us(work.handler))
-                self._supervisor.watchdog.watch()
+                self._supervisor.watchdog.watch(slot)
         if self._is_limited:
             self._raise_shares()
 
@@ -358,7 +358,7 @@ class WorkerPools:
 
     def _choose(self, lane: WaitingWork, work: Work, info: HandlerInfo) -> Slot | None:
         """Returns the worker with the least load, or None if none would start this work soon."""
-        ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready]
+        ready = [slot for slot in self._supervisor.slots[lane.kind] if slot.ready and not slot.is_recalling]
         if not ready:
             return None
         is_async = lane is self._lanes["async"]
@@ -488,6 +488,8 @@ class WorkerPools:
         told: list[Report] = []
         wrong = ""
         for report in message.reports:
+            if slot.recalled and report.parts and not (report := slot.without_recalled(report)).parts:
+                continue
             handed = slot.handed.get(report.number)
             if handed is None:
                 wrong = wrong or f"work {report.number} is not its own"
@@ -501,6 +503,8 @@ class WorkerPools:
                 report = msgspec.structs.replace(report, parts=taken)
             if taken:
                 told.append(report)
+        if slot.is_recalling and not (slot.handed or slot.recalled):
+            self._supervisor.end_recall(slot)
         self._tell(told)
         if wrong and slot.process is not None:
             # Its valid reports are kept. Its marks in the journal tell the rest. A retiring worker may report tasks

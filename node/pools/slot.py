@@ -3,6 +3,10 @@
 A process *retires* when a task in it has exceeded its time-to-run, or when it uses too much memory. Then no more
 tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all its tasks
 would be in doubt, and for most handlers each of them would need a check or a person.
+
+A process for isolated tasks gets one Work at a time, which may hold several quick tasks. If one of them is slow, the
+node *recalls* the others: it takes the lease away, and then reports those that have not started. The process
+stays, and gets the lease again when it has given up the same tasks.
 """
 
 from __future__ import annotations
@@ -45,6 +49,9 @@ SLOW_NS = 1_000_000_000
 """A process that runs one task at a time counts as blocked if other tasks wait behind one that runs this long."""
 HOLDS_LOCK = "one of its tasks holds Python's interpreter lock"
 BLOCKS_LOOP = "one of its async tasks blocks the event loop"
+RECALL_NS = 50_000_000
+"""Isolated tasks are recalled if they wait behind one that runs this long."""
+ISOLATED = "isolated"
 UNTOLD, TOLD, RELEASED = 0, 1, 2
 _RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
 
@@ -142,6 +149,8 @@ class Slot:
         self.memory: MemoryBound | None = None  # of its process; None: it has none, or has not said hello
         self.ailing = ""  # why its process must be replaced; "": it need not be
         self.retiring = False
+        self.is_recalling = False  # whether no task may start in its process, until that has ended its Work
+        self.recalled = 0  # the Work whose recalled tasks the process has not given up yet; 0: none
         self.quiet_looks = 0  # looks in a row that found only tasks that have exceeded their time-to-run
         self.room = 0  # how many synchronous tasks may run at once in its process
         self.threads = 0  # App(threads=...), as its process has told it; 0: no limit
@@ -217,7 +226,8 @@ class Slot:
             if not self.is_single and position not in handed.timed_out:
                 found.to_cancel.append((cell, started_ns))
             handed.timed_out.update(range(len(handed.told)) if position == SOME_POSITION else (position,))
-        found.is_blocked = self.is_single and self.tasks > 1 and 0 < self.journal.cells[0] < now_ns - SLOW_NS
+        slow_ns = RECALL_NS if self.kind == ISOLATED else SLOW_NS
+        found.is_blocked = self.is_single and self.tasks > 1 and 0 < self.journal.cells[0] < now_ns - slow_ns
         found.is_silent = is_running and not self.is_single and self._is_silent(now_ns)
         beat_ns, _, turn_ns = self.journal.pulse
         found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - turn_ns > SILENT_NS
@@ -262,9 +272,27 @@ class Slot:
             return
         if bytes(running.record.states).rstrip(bytes((State.NOT_STARTED,)))[-1:] != bytes((State.STARTED,)):
             return
-        for handed, report in self.last_words(pid, self.ailing):
+        for handed, report in self.last_words(pid, self.ailing or "it waited behind a slow task"):
             if parts := tuple(part for part in report.parts if part.ended is Ended.NOT_STARTED):
                 yield handed, msgspec.structs.replace(report, parts=parts)
+
+    def recall(self, pid: int) -> list[tuple[Handed, Report]]:
+        """Call it at each look at which the process is blocked. Returns the reports of the recalled tasks."""
+        if not self.is_recalling:
+            self.is_recalling = True
+            self.journal.forbid_starts()
+            return []
+        words = list(self.not_started(pid))
+        for handed, _ in words:
+            self.recalled = handed.work.number
+        return words
+
+    def without_recalled(self, report: Report) -> Report:
+        """Returns a report of the process without the tasks that ``recall`` has reported already."""
+        if report.number != self.recalled or report.parts[-1].ended is not Ended.NOT_STARTED:
+            return report
+        self.recalled = 0
+        return msgspec.structs.replace(report, parts=report.parts[:-1])
 
     def _culprit(self, ended: Ended, is_by_node: bool) -> Culprit:
         if ended is Ended.TIMED_OUT:

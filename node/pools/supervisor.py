@@ -36,7 +36,7 @@ from oncekeeper.node.pools.kept_doubts import KeptDoubts
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED
-from oncekeeper.node.pools.slot import Handed, Slot, describe_end
+from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot, describe_end
 from oncekeeper.node.pools.watchdog import WorkerWatchdog
 from oncekeeper.worker.frames import Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
@@ -44,7 +44,6 @@ from oncekeeper.worker.work_journal import Journal, read_boot_id
 
 EXIT_S = 10.0  # how long a process may take to end after its last task
 DOUBTS = "doubts.journal"
-ISOLATED = "isolated"
 SMALL_JOURNAL_BYTES = 512 * 1024
 IDLE_S = 30.0  # how often to end a worker that was started on demand and has nothing to do
 WARM = {ISOLATED: 1, COMPUTING: 1, APART: 0}  # how many of those stay
@@ -244,8 +243,12 @@ class WorkerSupervisor:
 
     def set_lease(self, until_ns: int) -> None:
         for slot in self.all:
-            slot.journal.set_lease(until_ns, may_start=not slot.retiring)
+            slot.journal.set_lease(until_ns, may_start=not (slot.retiring or slot.is_recalling))
         self._lease_ns = until_ns
+
+    def end_recall(self, slot: Slot) -> None:
+        slot.is_recalling = False
+        slot.journal.set_lease(self._lease_ns, may_start=not slot.retiring)
 
     # --- processes ---------------------------------------------------------------------------------------------
 
@@ -302,6 +305,7 @@ class WorkerSupervisor:
         slot.ailing = ""
         slot.is_spare = False
         slot.retiring = False
+        slot.is_recalling, slot.recalled = False, 0
         slot.quiet_looks = 0
         slot.was_held_up, slot.held_up_by = False, ""
         slot.room = min(slot.room_min, self._settings.io_threads)

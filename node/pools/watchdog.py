@@ -14,7 +14,7 @@ from attrs import define, field
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.node.pools.memory_bound import LOOK_S, Size
 from oncekeeper.node.pools.process import LAST_WORDS_S, WorkerProcess
-from oncekeeper.node.pools.slot import Handed, Slot
+from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot
 from oncekeeper.worker.frames import CancelTask
 from oncekeeper.worker.messages import Report
 
@@ -33,6 +33,7 @@ class WorkerWatchdog:
     _on_dead: Callable[[Slot, list[tuple[Handed, Report]]], None]
 
     _scan: asyncio.TimerHandle | None = field(default=None, init=False)
+    _is_slow: bool = field(default=False, init=False)  # whether the next look may be far off
     _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
 
     def stop(self) -> None:
@@ -40,10 +41,10 @@ class WorkerWatchdog:
             if timer is not None:
                 timer.cancel()
 
-    def watch(self) -> None:
-        """Call it when work was handed over. From then on the processes are looked at until all work has ended."""
-        if self._scan is None:
-            self._scan = asyncio.get_running_loop().call_later(SCAN_S_MIN, self._look)
+    def watch(self, slot: Slot) -> None:
+        """Call it when the slot has got work. From then on the processes are looked at until all work has ended."""
+        if self._scan is None or (self._is_slow and slot.kind == ISOLATED and slot.tasks > 1):
+            self._look_in(SCAN_S_MIN)
         if self._weighing is None and self._memory_bytes_max:
             self._weighing = asyncio.get_running_loop().call_later(LOOK_S, self._weigh)
 
@@ -54,6 +55,7 @@ class WorkerWatchdog:
     def _look_in(self, wait_s: float) -> None:
         if self._scan is not None:
             self._scan.cancel()
+        self._is_slow = wait_s > SCAN_S_MIN
         self._scan = asyncio.get_running_loop().call_later(wait_s, self._look)
 
     def _weigh(self) -> None:
@@ -88,7 +90,7 @@ class WorkerWatchdog:
             if slot.process is None or not (slot.handed or slot.retiring):
                 continue
             wait_s = min(wait_s, self._look_at(slot, slot.process, now_ns))
-            if slot.retiring:
+            if slot.retiring or (slot.kind == ISOLATED and slot.tasks > 1):
                 wait_s = SCAN_S_MIN
             for handed in slot.handed.values():
                 if handed.stopped:
@@ -96,7 +98,7 @@ class WorkerWatchdog:
                 elif handed.work.ttr_ms:
                     wait_s = min(wait_s, handed.work.ttr_ms / 1000 / SCANS_PER_TTR)
         if any(slot.handed or slot.retiring for slot in self._slots()):
-            self._scan = asyncio.get_running_loop().call_later(max(SCAN_S_MIN, wait_s), self._look)
+            self._look_in(max(SCAN_S_MIN, wait_s))
 
     def _look_at(self, slot: Slot, process: WorkerProcess, now_ns: int) -> float:
         """Returns after how many seconds the next running task exceeds its time-to-run."""
@@ -109,7 +111,10 @@ class WorkerWatchdog:
         # A task that is handed over cannot be taken back, and behind one without a time limit it might never start.
         if slot.held_up_by and (slot.tasks > 1 or any(slot.without_limit())):
             slot.ailing = slot.ailing or slot.held_up_by
-        if found.is_blocked:
+        if found.is_blocked and slot.kind == ISOLATED:
+            if words := slot.recall(process.pid):
+                self._on_dead(slot, words)
+        elif found.is_blocked:
             slot.ailing = slot.ailing or "other tasks wait behind a slow one"
         hung = sum(handed.hung() for handed in slot.handed.values())
         is_busy = found.in_time > (found.in_vain if hung else 0)

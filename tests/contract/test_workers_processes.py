@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper import App, InvalidHandler, current_worker
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, lines
+from tests.support.worker_pool import LEASE_FOR_EVER, bench, body, lines
 
 APP = """
 import os, time
@@ -28,6 +28,17 @@ def meet() -> None:
         print(os.getpid(), file=file)
     while len(set(ARRIVED.read_text().split())) < 2:
         time.sleep(0.01)
+
+
+@app.task(isolate=True, ttr="none")
+def step(name: str) -> str:
+    with open(ARRIVED, "a") as file:
+        print(name, os.getpid(), file=file)
+    if name == "crash":
+        os._exit(3)
+    while name == "slow" and not ARRIVED.with_name("go").exists():
+        time.sleep(0.01)
+    return name
 """
 
 
@@ -43,6 +54,32 @@ async def test_the_application_decides_how_many_processes_there_are(
         assert len(it.pids()) == 4
     started = lines(tmp_path / "started")
     assert (started.count("n7 io True"), started.count("n7 isolated False")) == (1, 2)
+
+
+async def test_tasks_behind_a_slow_one_are_recalled_and_its_process_goes_on(tmp_path: Path) -> None:
+    (tmp_path / "t.py").write_text(APP.replace("processes=2", "processes=1"))
+    async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path) as it:
+        number = it.submit("t.step", [body(name=name) for name in ("first", "slow", "third", "fourth")])
+        first, *behind = await it.ends(number, 3)
+        assert first.results == (b'"first"',)
+        assert [part.ended for part in behind] == [Ended.NOT_STARTED] * 2
+        it.pools.set_lease(LEASE_FOR_EVER)  # a renewal must not let them start
+        later = it.submit("t.step", [body(name="later")], start=10)
+        (tmp_path / "go").touch()
+        assert (await it.ends(number, 4))[1].results == (b'"slow"',)
+        assert [part.ended for part in await it.ends(later, 1)] == [Ended.DONE]
+    names, pids = zip(*map(str.split, lines(tmp_path / "arrived")), strict=True)
+    assert names == ("first", "slow", "later")
+    assert len(set(pids)) == 1
+
+
+async def test_a_crash_costs_the_other_isolated_tasks_of_a_work_nothing(tmp_path: Path) -> None:
+    (tmp_path / "t.py").write_text(APP)
+    async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path) as it:
+        parts = await it.run("t.step", *(body(name=name) for name in ("first", "crash", "third")))
+    assert [part.ended for part in parts] == [Ended.DONE, Ended.CRASHED, Ended.NOT_STARTED]
+    assert (parts[0].results, parts[0].error) == ((b'"first"',), "")
+    assert [line.split()[0] for line in lines(tmp_path / "arrived")] == ["first", "crash"]
 
 
 def test_outside_of_a_worker_there_is_none_and_a_wrong_number_is_refused() -> None:

@@ -224,6 +224,18 @@ def test_long_tasks_that_another_node_has_measured_are_not_handed_over_together(
     assert [one.chunk(name, work_ms=20, tasks_max=100, now_ms=0) for name in ("long", "short")] == [1, 2]
 
 
+def test_only_isolated_tasks_that_are_known_to_be_quick_share_a_work() -> None:
+    one = lane_of(4, quick="short", new="short", slow="short", long="long")
+    for name, run_us in (("quick", 1_000), ("slow", 6_000), ("long", 1_000)):
+        one.handler(name).measured(1, run_us)
+
+    def chunk(name: str, **fields: object) -> int:
+        return one.isolated_chunk(msgspec.structs.replace(handler(name), **{"takes": "x", **fields}))
+
+    assert [chunk(name) for name in ("quick", "new", "slow", "long")] == [10, 1, 1, 1]
+    assert chunk("quick", memory_bytes=1 << 30) == chunk("quick", takes="") == 1
+
+
 def test_a_task_that_had_to_wait_for_a_processor_does_not_make_the_next_work_small() -> None:
     one = lane_of(4, short="short")
     one.handler("short").measured(1_000, 10_000)
