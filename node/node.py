@@ -170,9 +170,8 @@ class Node:
         self.delays = DelayEffects(
             self.log, self._disk, self.coordinator, self.clock, self.crash, self.notes, self._feed
         )
-        self._pacer = WakePacer(
-            self.clock, self._woken, parts.wake if isinstance(parts.wake, PausableWake) else None
-        )
+        pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
+        self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers))
         self._performer = Performer(
             self.coordinator,
             self.clock,

@@ -5,8 +5,9 @@ submit as soon as it is stored would spend its processor on that, and fall behin
 lately, the longer the node gathers wake-ups before it reads again. A node with few tasks never waits, and the first
 task after a quiet time is read at once.
 
-The *load* is the number of wake-ups, also for the partitions of other nodes, plus the number of rows that this node
-has read. Wake-ups alone would miss a writer that stores many rows at once.
+The *load* is the number of wake-ups, also for the partitions of other nodes, plus the number of rows that the
+cluster has read. Wake-ups alone would miss a writer that stores many rows at once. A node estimates the cluster's
+rows from its own.
 """
 
 from __future__ import annotations
@@ -21,9 +22,11 @@ from oncekeeper.node.ports import Clock, PausableWake
 
 CALM_PER_S = 450
 """Up to this load the node does not wait."""
-BUSY_PER_S = 1_500
+BUSY_PER_S = 1_200
 """From this load on it waits for WAIT_MS_MAX."""
 WAIT_MS_MAX = 30
+NODES_MAX = 3
+"""A row counts at most so often. With a larger factor, a short burst would look like a high load."""
 LOAD_MS = 200
 """The time constant of the exponentially weighted load."""
 
@@ -35,6 +38,7 @@ class WakePacer:
     _clock: Clock
     _on_wake: Callable[[frozenset[int] | None], None]
     _source: PausableWake | None = None
+    _nodes: int = 1
 
     _load: float = field(default=0.0, init=False)  # at _load_ms
     _load_ms: float = field(default=0.0, init=False)
@@ -42,15 +46,18 @@ class WakePacer:
     _is_waiting: bool = field(default=False, init=False)
     _grown: frozenset[int] | None = field(default=frozenset(), init=False)
 
-    def count(self, number: int) -> None:
-        """Adds wake-ups or rows to the load."""
+    def count(self, rows: int) -> None:
+        """Adds rows that this node has read to the load."""
+        self._add(rows * min(self._nodes, NODES_MAX))
+
+    def _add(self, number: int) -> None:
         now_ms = self._clock.monotonic_ms()
         load = self._load * math.exp((self._load_ms - now_ms) / LOAD_MS) + number * 1000 / LOAD_MS
         # With a bound, the node is calm again soon after it has read a backlog.
         self._load, self._load_ms = min(load, 2 * BUSY_PER_S), now_ms
 
     def woken(self, partitions: frozenset[int] | None) -> None:
-        self.count(1)
+        self._add(1)
         self._grown = None if partitions is None or self._grown is None else self._grown | partitions
         if self._is_waiting:
             return

@@ -35,6 +35,7 @@ from oncekeeper.node.pools.events import (
     WorkerStartError,
     WorkerStats,
 )
+from oncekeeper.node.pools.joined_reports import joined
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED, PulledTasks
@@ -70,6 +71,7 @@ from oncekeeper.worker.messages import (
 PREFETCH_US = 20_000  # how much work may wait in a CPU worker's pipe
 PREFETCH_WORKS = 16
 GUESS_US = 1_000  # assumed run time of a task whose handler has not run here yet
+GATHER_US_MAX = 10_000  # how long the reports of isolated tasks may wait for more
 REFUSED_MAX = 100
 CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
 STOPPED = "the node stopped"
@@ -487,7 +489,7 @@ class WorkerPools:
             self._on_event(RoomChanged(self._room(slot.kind), slot.kind))
         told: list[Report] = []
         wrong = ""
-        for report in message.reports:
+        for report in joined(message.reports) if slot.kind == ISOLATED else message.reports:
             if slot.recalled and report.parts and not (report := slot.without_recalled(report)).parts:
                 continue
             handed = slot.handed.get(report.number)
@@ -505,6 +507,10 @@ class WorkerPools:
                 told.append(report)
         if slot.is_recalling and not (slot.handed or slot.recalled):
             self._supervisor.end_recall(slot)
+        if slot.kind == ISOLATED and slot.tasks > 1 and slot.process is not None and told:
+            # It reports each task. Read again when the rest of its Work has probably ended.
+            rest_us = sum(each.untold * self._run_us(each.work.handler) for each in slot.handed.values())
+            slot.process.gather(min(rest_us, GATHER_US_MAX) / 1e6)
         self._tell(told)
         if wrong and slot.process is not None:
             # Its valid reports are kept. Its marks in the journal tell the rest. A retiring worker may report tasks

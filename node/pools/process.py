@@ -25,6 +25,7 @@ from oncekeeper.worker.frames import (
     BrokenFrame,
     Down,
     Frames,
+    ReportFrame,
     Spec,
     Told,
     Up,
@@ -211,16 +212,33 @@ class WorkerProcess(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is no subclass of it
 
     def data_received(self, data: bytes) -> None:
+        messages: list[Up] = []
+        broken = ""
         try:
             for payload in self._frames.feed(data):
                 message = self._decode(payload)
-                if isinstance(message, WorkerHello):
-                    self.pid = message.pid
-                    self._on_hello(message)
+                last = messages[-1] if messages else None
+                if isinstance(message, ReportFrame) and isinstance(last, ReportFrame):
+                    # The coordinator looks only once for all reports of a frame.
+                    messages[-1] = ReportFrame(last.reports + message.reports, message.room or last.room)
                 else:
-                    self._on_reports(message)
+                    messages.append(message)
         except (BrokenFrame, *UNDECODABLE) as error:
-            self.kill(f"it broke the frame format: {error}")
+            broken = f"it broke the frame format: {error}"
+        for message in messages:
+            if isinstance(message, WorkerHello):
+                self.pid = message.pid
+                self._on_hello(message)
+            else:
+                self._on_reports(message)
+        if broken:
+            self.kill(broken)
+
+    def gather(self, wait_s: float) -> None:
+        """Leaves the next messages in the socket for a moment, so that not each of them wakes the node."""
+        if (transport := self._transport) is not None and transport.is_reading():
+            transport.pause_reading()
+            self._loop.call_later(wait_s, lambda: transport.is_closing() or transport.resume_reading())
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._hung_up = True

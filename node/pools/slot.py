@@ -4,7 +4,7 @@ A process *retires* when a task in it has exceeded its time-to-run, or when it u
 tasks start in it, and it is killed when its other tasks have ended. If it were killed at once, all its tasks
 would be in doubt, and for most handlers each of them would need a check or a person.
 
-A process for isolated tasks gets one Work at a time, which may hold several quick tasks. If one of them is slow, the
+A process for isolated tasks gets one Work at a time, which may hold several quick tasks. If one is slow, the
 node *recalls* the others: it takes the lease away, and then reports those that have not started. The process
 stays, and gets the lease again when it has given up the same tasks.
 """

@@ -62,7 +62,8 @@ class Interrupter:
         task.look_at = task.started + _LOOK_S
         task.is_main = threading.current_thread() is threading.main_thread()
         self._watched.add(task)
-        self._has_work.set()
+        if not self._has_work.is_set():
+            self._has_work.set()
         try:
             if task.is_main:
                 self._main = task

@@ -64,3 +64,13 @@ async def test_the_first_task_after_a_backlog_and_a_pause_does_not_wait():
     pacer.woken(frozenset({3}))
     pacer.woken(frozenset({4}))
     assert woken == [{1}, {2}, {3}, {4}]
+
+
+async def test_a_node_counts_the_rows_of_the_other_nodes_too():
+    for nodes, told in ((1, 2), (3, 1)):
+        woken = []
+        pacer = WakePacer(StillClock(), woken.append, None, nodes)
+        pacer.count(60)
+        pacer.woken(frozenset({1}))
+        pacer.woken(frozenset({2}))
+        assert len(woken) == told
