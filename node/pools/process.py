@@ -238,7 +238,11 @@ class WorkerProcess(asyncio.Protocol):
         """Leaves the next messages in the socket for a moment, so that not each of them wakes the node."""
         if (transport := self._transport) is not None and transport.is_reading():
             transport.pause_reading()
-            self._loop.call_later(wait_s, lambda: transport.is_closing() or transport.resume_reading())
+            self._loop.call_later(wait_s, self._read_again)
+
+    def _read_again(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._hung_up = True
