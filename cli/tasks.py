@@ -28,6 +28,7 @@ from oncekeeper.cli.output import (
     tell,
 )
 from oncekeeper.cli.submit import due_text, duration_ms
+from oncekeeper.cli.task_graph import ask_graph, graph_lines
 from oncekeeper.cli.task_page import print_page
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.text.cutting import cut
@@ -103,10 +104,13 @@ def show(task_id: NameArgument, cluster: ClusterOption = None, json: JsonOption 
 
 @task_app.command("tree")
 def tree(task_id: IdArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Draw which tasks come before a task, and their states."""
-    path = f"{task_path(task_id)}/tree"
-    answer = connect(cluster).get(path)
-    tell(answer, json, "\n".join(_drawn(answer, "", "")))
+    """Draw the chain or group of a task: what comes before and after it, and who submitted what."""
+    api, path = _located(task_id, cluster)
+    graph = ask_graph(api, path)
+    # The JSON keeps the fields of /tree, and a node of an older release has only that route.
+    before = api.get(f"{path}/tree") if json or not graph["boxes"] else {}
+    lines = [*(() if graph["boxes"] else _drawn(before, "", "")), *graph_lines(graph)]
+    tell({**before, "graph": graph}, json, "\n".join(lines))
 
 
 def _drawn(branch: dict[str, Any], first: str, rest: str) -> Iterator[str]:

@@ -61,6 +61,7 @@ READS = (
     "/v1/schedules",
     "/v1/suspects",
     "/v1/tasks",
+    "/v1/tasks/{id}/graph",
     "/v1/tasks/{id}/logs",
     "/v1/tasks/{id}/why",
 )

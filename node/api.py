@@ -231,6 +231,11 @@ class NodeApi(LedgerAndLog, Protocol):
     def identity(self) -> NodeIdentity: ...
 
     @property
+    def log_keep_ms(self) -> int:
+        """How long the log keeps tasks that have ended."""
+        ...
+
+    @property
     def records(self) -> HistoryStore: ...
 
     @property

@@ -101,6 +101,10 @@ class LocalNodeApi:
         )
 
     @property
+    def log_keep_ms(self) -> int:
+        return self._node.config.log_keep_ms
+
+    @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
         return self._node.pools.handlers
 

@@ -72,6 +72,7 @@ from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
+from oncekeeper.submits.parent import submitter
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.hints import not_registered
@@ -433,7 +434,7 @@ class Client(TaskQueries, OwnedWrites):
                     traceparent=traceparent,
                     tracestate=tracestate,
                     submitted_ms=submitted_ms or self.wall_ms(),
-                    submitted_by=self._by,
+                    submitted_by=submitter(self._by, self.cluster_id),
                     after=after,
                     if_fails=if_fails,
                     priority=priority,

@@ -31,6 +31,7 @@ from oncekeeper.node.cluster.addresses import Address, ConfigError, is_loopback
 from oncekeeper.node.cluster.bundles import RefusedCode
 from oncekeeper.node.cluster.tls import NodeTls
 from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.http.graph import RELATED
 from oncekeeper.node.http.requests import (
     BLOCKS,
     HEALTH,
@@ -45,6 +46,7 @@ from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.submit import ROUNDS
 from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.operations.access import ADMIN, holder_of
+from oncekeeper.node.operations.related_tasks import RelatedTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
 from oncekeeper.text.cutting import cut, quoted
@@ -109,6 +111,7 @@ class HttpServer:
         app[REFUSED] = self._tls.http_refused if self._tls else Counter()
         app[BLOCKS] = IdBlocks()
         app[ROUNDS] = SubmitRounds()
+        app[RELATED] = RelatedTasks()
         for route in ROUTES:
             serve = self._serve(route)
             app.router.add_route(route.method, route.path, serve, name=route.name)

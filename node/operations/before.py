@@ -20,7 +20,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 
 BRANCHES_MAX = 200
 """How many tasks and groups a tree shows. A chain may have thousands, and each costs a look into the log."""
-_STATES = {
+STATES = {
     Outcome.EXECUTED: "executed",
     Outcome.DEAD: "dead",
     Outcome.CANCELLED: "cancelled",
@@ -96,7 +96,7 @@ async def _branch(node: NodeApi, ids: Ids) -> tuple[Branch, Ids]:
     """Returns the tasks as a branch, and the tasks before the first of them."""
     states = Counter[str]()
     for span in node.ledger.classify(ids):
-        states[_STATES.get(span.outcome, "waiting")] += span.count
+        states[STATES.get(span.outcome, "waiting")] += span.count
     first = next(iter(ids))
     # Kafka would look through all waiting tasks to find one that has ended.
     has_ended = set(states) <= {"executed"}

@@ -154,6 +154,14 @@ async def _database_history(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory
         return TaskHistory(), {DATABASE: str(error)}
 
 
+async def recorded_attempts(node: NodeApi, task_id: TaskId) -> tuple[tuple[Attempt, ...], list[str]]:
+    """Returns the attempts that any history has, and who gave no answer."""
+    ours, (others, silent), (old, away) = await asyncio.gather(
+        local_history(node, task_id), _ask_histories(node, task_id), _database_history(node, task_id)
+    )
+    return _united([ours, *others, old])[0], sorted(silent | away)
+
+
 def _was_suspected(events: Iterable[RecordedEvent]) -> bool:
     return any(event.kind is EventKind.SUSPECTED for event in events)
 
@@ -181,7 +189,7 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     attempts, events = _united([history, *histories, old])
     # Read the ledger last. Then its state is never older than what the nodes have answered.
     standing = node.ledger.describe(task_id)
-    batch = places[0].batch if places else _message_of(parked)
+    batch = places[0].batch if places else message_of(parked)
     state = state_of(node.ledger, task_id, in_log=batch is not None)
     is_timed = stored_ms and not has_no_time(stored_ms)
     due_ms = stored_ms if is_timed else (batch.due_ms if batch is not None else 0)
@@ -308,7 +316,7 @@ def whereabouts(log: TaskLog, task_id: TaskId) -> tuple[list[Located], list[Park
     return places_of(log, task_id), parked, log.committed(), stored_due_ms(log, task_id)
 
 
-def _message_of(parked: list[ParkedTask]) -> TaskBatch | None:
+def message_of(parked: list[ParkedTask]) -> TaskBatch | None:
     for task in parked:
         try:
             return decode_task(task.message)

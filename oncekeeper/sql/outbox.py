@@ -22,6 +22,7 @@ from oncekeeper.sql.outbox_rows import Entry, StoredRow, row_of, rows_of_group, 
 from oncekeeper.sql.outbox_table import OutboxTable
 from oncekeeper.submits.owned import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
+from oncekeeper.submits.parent import parent_here, parent_text
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client
@@ -83,14 +84,16 @@ class DatabaseOutbox:
         submitted_ms: int,
         tracestate: str,
         priority: int | None,
+        parent: str | None = None,
     ) -> dict[str, Any]:
         """Returns the row of a task. Only the row of a task that may expire has the time of its submit. The other
-        rows stay plain, and more of them share one write to the log."""
+        rows stay plain, and more of them share one write to the log. ``parent``: None for the running task."""
         if "\0" in entry[3]:
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
         handler = self._handlers.get(entry[1])
         may_expire = handler is None or handler.expires_ms
-        return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate, priority)
+        parent = parent_here() if parent is None else parent
+        return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate, priority, parent)
 
     def rows_of_owned(self, ours: Client, submits: list[Submit]) -> tuple[list[Submit], list[dict[str, Any]]]:
         """Returns those of a handler's submits that the outbox can take, and their rows.
@@ -128,6 +131,7 @@ class DatabaseOutbox:
                 ours.wall_ms(),
                 batch.tracestate,
                 batch.priority,
+                parent_text(batch.submitted_by),
             )
             for batch in batches
             if batch.keys

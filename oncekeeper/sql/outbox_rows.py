@@ -26,6 +26,7 @@ from oncekeeper.message.envelope import (
     explain,
 )
 from oncekeeper.submits.owned import Submit, SubmitRoute
+from oncekeeper.submits.parent import moving_rows
 from oncekeeper.text.cutting import quoted
 
 if TYPE_CHECKING:
@@ -33,9 +34,9 @@ if TYPE_CHECKING:
     from oncekeeper.handlers import Handler
 
 DEPENDENT = "+after"
-"""Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate`` or a
-priority. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older releases, which would
-start such a task too early, leave its row to newer ones."""
+"""Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``, a
+priority or a parent. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older
+releases, which would start such a task too early, leave its row to newer ones."""
 GROUP = "+group"
 """Follows the application's name in the rows of tasks that have their ids already, and no keys: a large group
 that a handler has submitted. Their ``body`` is a batch as the log has it, and their ``task_key`` the id of the
@@ -54,6 +55,7 @@ class Dependent(msgspec.Struct, omit_defaults=True):
     submitted_ms: _Time = 0
     tracestate: str = ""
     priority: int | None = None
+    parent: str = ""  # oncekeeper/submits/parent.py
 
 
 Entry = tuple[str, str, str, str, str, int, int, str, str]
@@ -84,12 +86,13 @@ def row_of(
     submitted_ms: int = 0,
     tracestate: str = "",
     priority: int | None = None,
+    parent: str = "",
 ) -> dict[str, Any]:
     """Returns the row of a task, by column. ``submitted_ms``: only for a task that expires."""
     values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
-    if after or submitted_ms or tracestate or priority is not None:
+    if after or submitted_ms or tracestate or priority is not None or parent:
         body = msgspec.Raw(values["body"].encode())
-        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate, priority)
+        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate, priority, parent)
         values["app"] += DEPENDENT
         values["body"] = msgspec.json.encode(dependent).decode()
     return values
@@ -147,6 +150,7 @@ class _Shared(msgspec.Struct, frozen=True):
     submitted_ms: int
     tracestate: str
     priority: int | None
+    parent: str
 
 
 class _Task(msgspec.Struct):
@@ -183,12 +187,12 @@ def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
     try:
         found = msgspec.convert(row._asdict(), _Columns)
         body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
-        priority = None
+        priority, parent = None, ""
         if found.app.endswith(DEPENDENT):
             dependent = msgspec.json.decode(body, type=Dependent)
             body, after, if_fails = bytes(dependent.body), parse_runs(dependent.after), dependent.if_fails
             submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
-            tracestate, priority = dependent.tracestate, dependent.priority
+            tracestate, priority, parent = dependent.tracestate, dependent.priority, dependent.parent
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "body")) from None
     except ValueError as error:
@@ -200,7 +204,13 @@ def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
     check_traceparent(found.traceparent)
     options = found.handler, found.queue, found.ttr_ms, found.due_ms, found.then, found.traceparent
     shared = _Shared(
-        *options, check_number_after(after), if_fails, min(submitted_ms, TIME_MS_MAX), tracestate, priority
+        *options,
+        check_number_after(after),
+        if_fails,
+        min(submitted_ms, TIME_MS_MAX),
+        tracestate,
+        priority,
+        parent,
     )
     return shared, _Task(found.number, found.task_key, body)
 
@@ -210,8 +220,10 @@ def _store(
 ) -> Iterator[tuple[int, str]]:
     """Yields the number of each refused row, with the reason."""
     bodies, keys = [task.body for task in tasks], [task.key for task in tasks]
+    options = msgspec.structs.asdict(shared)
     try:
-        client.store(bodies=bodies, keys=keys, **msgspec.structs.asdict(shared))
+        with moving_rows(options.pop("parent")):
+            client.store(bodies=bodies, keys=keys, **options)
     except (KeyConflict, InvalidTask) as error:
         if half := len(tasks) // 2:
             yield from _store(client, shared, tasks[:half], handler)

@@ -129,6 +129,9 @@ def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop
     shop.client.handle(task.id).retry()
     eventually("the chain ends", lambda: shop.app.backend.get_task_meta(result.id)["status"] == "SUCCESS")
     assert (shop.effects("errback"), shop.effects("next")) == (["[]"], ["[None]"])
+    graph = shop.client.request("GET", f"/v1/tasks/{task_of(shop, result, 'executed').id}/graph")
+    assert (graph["boxes"][1]["ids"], graph["gaps"]) == ([task.id], [])
+    assert {"source": 1, "target": 0, "kind": "submitted"} in graph["lines"]
 
 
 def test_retry_ignore_and_reject_work_as_in_celery(shop: Shop):

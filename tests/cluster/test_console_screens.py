@@ -90,6 +90,22 @@ def test_a_tasks_page_begins_with_its_state_and_the_cause(shop: Shop, page: Page
     expect(page.locator(".head .state")).to_have_text("dead letter")
 
 
+def test_the_keyboard_follows_the_picture_of_a_chain_both_ways(shop: Shop, page: Page) -> None:
+    boxes, own = page.locator(".graph .box"), page.locator(".graph .own")
+    visit(page, f"task/{shop.tasks['executed']}")
+    expect(boxes.locator("b")).to_have_text(["shop.charge", "shop.send_receipt", "shop.remind"])
+    expect(page.locator(".graph .wire[d^=M]")).to_have_count(2)
+    own.get_by_role("link").focus()
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(own).to_contain_text(re.compile("shop.send_receipt.*executed.*Comes after shop.charge"))
+    boxes.first.get_by_role("link").press("Enter")
+    expect(own).to_contain_text("shop.charge")
+    visit(page, f"task/{shop.tasks['dead']}")
+    expect(boxes.locator(".state")).to_have_text(["dead letter", "blocked"])
+    assert "none waits for it" in visit(page, f"task/{shop.tasks['delayed']}")
+
+
 def test_a_running_task_shows_its_attempt_its_progress_and_its_newest_output(shop: Shop, page: Page) -> None:
     visit(page, f"task/{shop.tasks['running']}")
     expect(page.locator(".progress")).to_have_text(re.compile(r"^[\d,]+ of 4,000 · rows$"))

@@ -82,6 +82,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "task": ("/v1/tasks/2", None),
         "why": ("/v1/tasks/2/why", None),
         "logs": ("/v1/tasks/2/logs", None),
+        "graph": ("/v1/tasks/2/graph", None),
         "tree": ("/v1/tasks/2/tree", None),
         "result": ("/v1/tasks/2/result", None),
         "cancel": ("/v1/tasks/3/cancel", None),

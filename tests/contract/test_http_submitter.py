@@ -82,5 +82,5 @@ async def test_it_never_gets_them_from_a_cluster_that_encrypts(
 
 async def test_it_gets_no_lists_and_no_other_views_of_a_task(node: FakeNode, call: Caller) -> None:
     await failed_task(node, call, None)
-    paths = ("", "/1?local=1", "/1/why", "/1/logs", "/1/tree")
-    assert [(await call.get(f"/v1/tasks{path}", token=SUBMIT)).status for path in paths] == [403] * 5
+    paths = ("", "/1?local=1", "/1/why", "/1/logs", "/1/tree", "/1/graph")
+    assert [(await call.get(f"/v1/tasks{path}", token=SUBMIT)).status for path in paths] == [403] * len(paths)

@@ -120,6 +120,7 @@ class FakeNode:
         self.append_raises: Exception | None = None
         self.before_report: Callable[[], object] = lambda: None
         self.takes_work = True
+        self.log_keep_ms = 86_400_000
         self.deploys: Any = None
         self.counts = NodeCounts()
         self.handler_stats: dict[str, HandlerStats] = {}

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { get, part, post, Refusal } from "./api";
 import { Attempts } from "./attempts";
 import { number, span } from "./format";
+import { TaskGraph } from "./graph";
 import { TaskLogs } from "./logs";
 import { NoteOn, useNotes } from "./notes";
 import { Act, At, Card, Copy, Fact, Json, Missing, shownState, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
@@ -60,6 +61,7 @@ export function TaskPage({ id }: { id: string }) {
         )}
       </div>
       {last?.error && <Failure attempt={last} />}
+      <TaskGraph id={task.id} state={task.state} key={`graph of ${task.id}`} />
       <TaskLogs id={task.id} key={task.id} />
       <Attempts task={task} />
       <Story task={task} />

@@ -1,0 +1,71 @@
+"""Names the *parent* of a task: the task whose handler has submitted it.
+
+The name stands at the start of ``submitted_by``, as in "task 17 on web1:812 gunicorn". Every release keeps that
+text, and it costs no further write. It is only for people: any submitter can write any text there.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from oncekeeper.context import attempt_of, running_task
+from oncekeeper.dedup.ids import TaskId, parse_id
+
+OUTBOX = "the outbox"
+"""Stands in place of the parent if a row of the outbox has none."""
+_PARENT = re.compile(r"task (k[0-9a-f]{32}|[0-9]{1,19})(?: of cluster (\S{1,100}))?(?= on |\Z)")
+_of_rows = ContextVar("oncekeeper_parent_of_rows", default="")
+
+
+def parent_here(cluster_id: str = "") -> str:
+    """Returns the text that names the running task; "" outside of handlers. ``cluster_id``: the cluster that gets
+    the new tasks, if it is known. Another cluster has other tasks with the same ids."""
+    if of_rows := _of_rows.get():
+        return of_rows
+    if (task := running_task()) is None:
+        return ""
+    host = attempt_of(task).host
+    home = "" if host is None else host.results.home
+    return f"task {task.id_text}" if home in ("", cluster_id) else f"task {task.id_text} of cluster {home}"
+
+
+def submitter(program: str, cluster_id: str) -> str:
+    """Returns ``submitted_by`` for the tasks that are submitted here and now."""
+    parent = parent_here(cluster_id)
+    return f"{parent} on {program}" if parent else program
+
+
+def parent_text(submitted_by: str) -> str:
+    """Returns the part that names the parent; "" if there is none."""
+    match = _PARENT.match(submitted_by)
+    return match[0] if match else ""
+
+
+@contextmanager
+def moving_rows(parent: str) -> Iterator[None]:
+    """The tasks that the block submits are rows of the outbox, which have this parent."""
+    token = _of_rows.set(parent_text(parent) or OUTBOX)
+    try:
+        yield
+    finally:
+        _of_rows.reset(token)
+
+
+def parent_of(submitted_by: str, cluster_id: str) -> TaskId | None:
+    """Returns the parent, if there is one in this cluster."""
+    match = _PARENT.match(submitted_by)
+    if match is None or match[2] not in (None, cluster_id):
+        return None
+    try:
+        return parse_id(match[1])
+    except ValueError:
+        return None
+
+
+def hides_parent(submitted_by: str) -> bool:
+    """Whether a worker may have submitted the task without naming the parent, as those of older releases do. A
+    worker is started by ``python -c``, so the name of its program is "-c"."""
+    return submitted_by.endswith(" -c") and not submitted_by.startswith(("task ", OUTBOX))
