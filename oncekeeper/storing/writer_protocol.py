@@ -25,7 +25,7 @@ import msgspec
 from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.message.envelope import TaskBatch
 
-GREETING: Final = b"oncekeeper writer 1"
+GREETING: Final = b"oncekeeper writer 2"
 """Has the version of this protocol. A program that expects another one writes to the log by itself."""
 PACKET_BYTES_MAX: Final = 96 << 10
 """The largest request. It is well below the default size of a socket's buffer."""
