@@ -59,7 +59,10 @@ def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():
         is_main = 2 * (kind.end_lineno - kind.lineno) > path.read_text("utf-8").count("\n")
         return is_main and any(word.rstrip("s") not in kind.name.lower() for word in path.stem.split("_"))
 
-    found = [(path, each) for path in sources(ROOT) for each in classes_of(path)]
+    ours = [
+        path for path in sources(ROOT) if path.parent.name != "commands"
+    ]  # Django dictates the names there
+    found = [(path, each) for path in ours for each in classes_of(path)]
     assert [f"{path.name}: {each.name}" for path, each in found if is_misnamed(path, each)] == []
 
 
