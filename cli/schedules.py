@@ -10,7 +10,7 @@ from typer import Argument, Option, Typer
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
-from oncekeeper.cli.output import BadUsage, note, print_json, print_table, tell
+from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, silence_text, tell
 from oncekeeper.cli.submit import body_of, duration_ms
 from oncekeeper.message.times import duration_text
 
@@ -77,15 +77,38 @@ def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> N
 
 @schedule_app.command("show")
 def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = False) -> None:
-    """Show one schedule."""
-    answer = connect(cluster).get(_path(name))
+    """Show one schedule, with its last and next runs."""
+    api = connect(cluster)
+    answer = api.get(_path(name))
+    try:
+        runs = api.get(f"{_path(name)}/runs")
+    except CliError as error:  # nodes of earlier releases lack this route
+        runs = None
+        note(f"its runs cannot be shown: {error}")
     if json:
-        print_json(answer)
+        print_json(answer | {"runs": runs})
     else:
         shown = {"body": "arguments", "ttr_ms": "time to run"}
         answer["ttr_ms"] = duration_text(answer["ttr_ms"]) if answer["ttr_ms"] else "that of its handler"
         rows = [(shown.get(key, key), value) for key, value in answer.items() if value not in (None, "")]
         print_table(("field", "value"), rows)
+        if runs is not None:
+            _print_runs(runs)
+
+
+def _print_runs(runs: dict[str, Any]) -> None:
+    if runs["last"]:
+        print()
+        rows = [
+            (f"{run['at']}{' (by hand)' * run['by_hand']}", run["state_name"], run["id"], run["error"])
+            for run in runs["last"]
+        ]
+        print_table(("last runs", "state", "task", "error"), rows)
+    if runs["next"]:
+        print()
+        print_table(("next runs",), [(at,) for at in runs["next"]])
+    if runs["unreachable"]:
+        note(f"{silence_text(runs)}: runs may be missing")
 
 
 @schedule_app.command("pause")

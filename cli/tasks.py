@@ -1,4 +1,4 @@
-"""`task show|tree|cancel|reschedule|retry|list` and `why`."""
+"""`task show|tree|cancel|reschedule|retry|close|list` and `why`."""
 
 from __future__ import annotations
 
@@ -175,17 +175,52 @@ def retry(
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:
         return _steer("retry", "may run again", task_ids, cluster, json)
+    return _steer_cause("retry", "run again", "may run again", str(cause), dry_run, cluster, json)
+
+
+@task_app.command("close")
+def close(
+    task_ids: Annotated[
+        list[str] | None, Argument(metavar="ID...", autocompletion=completion.ids("dead"))
+    ] = None,
+    cause: Annotated[
+        str | None, Option(help="All dead letters with this cause (`oncekeeper errors`).")
+    ] = None,
+    reason: Annotated[str, Option(help="Why they need not run. `why` shows it.")] = "",
+    dry_run: Annotated[bool, Option("--dry-run", help="With --cause: only say how many.")] = False,
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> int:
+    """Close dead letters for good. They count as cancelled, and cannot be retried."""
+    if bool(task_ids) == bool(cause) or (dry_run and not cause):
+        raise BadUsage("give either ids, or --cause (and with it --dry-run)")
+    if task_ids:
+        return _steer("close", "is closed", task_ids, cluster, json, reason=reason)
+    return _steer_cause("close", "be closed", "closed", str(cause), dry_run, cluster, json, reason=reason)
+
+
+def _steer_cause(
+    verb: str,
+    would: str,
+    did: str,
+    cause: str,
+    dry_run: bool,
+    cluster: str | None,
+    json: bool,
+    **more: object,
+) -> int:
+    """Retries or closes all dead letters of a cause."""
     api = connect(cluster)
-    ids = _dead_of(api, str(cause))
+    ids = _dead_of(api, cause)
     if dry_run:
-        tell({"ids": ids}, json, f"{counted(len(ids), 'dead letter')} would run again")
+        tell({"ids": ids}, json, f"{counted(len(ids), 'dead letter')} would {would}")
         return DONE
     done, refused = 0, []
     for at in range(0, len(ids), MANY):
-        answer = api.act("/v1/tasks/retry", MANY_S, ids=ids[at : at + MANY])
+        answer = api.act(f"/v1/tasks/{verb}", MANY_S, ids=ids[at : at + MANY], **more)
         done += answer["done"]
         refused += answer["refused"]
-    tell({"done": done, "refused": refused}, json, f"{counted(done, 'task')} may run again")
+    tell({"done": done, "refused": refused}, json, f"{counted(done, 'task')} {did}")
     for row in () if json else refused:
         note(f"{row['id']}: {row['error']}")
     return FAILED if refused else DONE
@@ -195,7 +230,7 @@ def _dead_of(api: Api, cause: str) -> list[str]:
     ids: dict[str, None] = {}
     for page in api.pages("/v1/tasks", state="dead", cause=cause, limit=MANY):
         if page["unreachable"]:
-            raise CliError(f"{silence_text(page)}, so some of these tasks may be missing; none was retried")
+            raise CliError(f"{silence_text(page)}, so some of these tasks may be missing; none was changed")
         ids |= dict.fromkeys(row["id"] for row in page["tasks"])
     return list(ids)
 

@@ -1,4 +1,4 @@
-"""Retries or cancels all tasks that a search finds. A *job* first collects their ids, then sends them in pieces.
+"""Retries, cancels or closes all tasks that a search finds. A *job* collects their ids, then sends them in pieces.
 
 The node carries out a piece with one ledger command, and repeating it is safe. So a job that was interrupted,
 because no node answered or because the console restarted, continues with the same piece. If only
@@ -106,11 +106,12 @@ class BulkJobs:
         self._jobs[job.id] = job
         self._begin(job, self._look)
 
-    def start(self, job: BulkJob, by: str, rate: int) -> bool:
+    def start(self, job: BulkJob, by: str, rate: int, reason: str = "") -> bool:
         """Starts a job that is ready or stopped; otherwise returns False. ``by``: the person who starts it."""
         if job.state not in ("ready", "stopped"):
             return False
         job.by, job.rate, job.state = by, rate, "running"
+        job.reason = reason or job.reason
         self._store.put_job(job)
         left = job.matches - job.handled
         self._store.add_act(Deed(wall_ms(), by, job.act, job.title or job.line, left, "", job.id))
@@ -196,7 +197,7 @@ class BulkJobs:
             self._end(job, "done")
 
     async def _piece(self, job: BulkJob, ids: list[str]) -> None:
-        body = _pack({"ids": ids, "by": job.by})
+        body = _pack({"ids": ids, "by": job.by, **({"reason": job.reason} if job.act == "close" else {})})
         answer = await self._patiently(job, "POST", f"/v1/tasks/{job.act}", body)
         outcome = _read(answer, BulkOutcome)
         lost = LOST if answer.is_second or job.id in self._interrupted else ""

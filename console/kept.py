@@ -22,7 +22,7 @@ SIGN_INS_SHOWN = 20  # and as many that were refused
 VIEWS_MAX = 100
 FIND = frozenset({"state", "handler", "queue", "text", "key", "error", "cause", "since", "until"})
 """The parameters that a job's search may have: those of GET /v1/tasks, except the ones for paging."""
-STATES = {"retry": ("dead",), "cancel": ("waiting", "delayed")}
+STATES = {"retry": ("dead",), "close": ("dead",), "cancel": ("waiting", "delayed")}
 """The states that a job may search for. The nodes would refuse the act for tasks in other states. Cancelled tasks
 could be retried, but a search finds only the newest of them."""
 
@@ -30,7 +30,7 @@ Line = Annotated[str, Meta(max_length=1000)]
 
 
 class NewJob(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    act: Literal["retry", "cancel"]
+    act: Literal["retry", "cancel", "close"]
     title: Line = ""
     line: Line
     find: dict[str, str]
@@ -38,6 +38,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 class Start(msgspec.Struct, forbid_unknown_fields=True):
     rate: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    reason: Annotated[str, Meta(max_length=500)] = ""
 
 
 class NewView(msgspec.Struct, forbid_unknown_fields=True):
@@ -90,8 +91,8 @@ class KeptRoutes:
 
     async def _start(self, request: web.Request) -> web.Response:
         job = self._job(request)
-        rate = (await decode(request, Start)).rate
-        if not self.jobs.start(job, request[PERSON].name, rate):
+        asked = await decode(request, Start)
+        if not self.jobs.start(job, request[PERSON].name, asked.rate, asked.reason):
             raise RequestRefused(409, f"It cannot start: it is {job.state}.")
         return reply(JobAnswer(job, {}))
 

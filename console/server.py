@@ -27,6 +27,7 @@ from oncekeeper.console.kept import KeptRoutes
 from oncekeeper.console.keys import REMOVE, KeyHolders
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, pass_on, reply
+from oncekeeper.console.schedules import ScheduleChanges
 from oncekeeper.console.sign_in import LIVES_S, SignInFailed, SignInProvider
 from oncekeeper.console.static_files import STATIC, add_static_routes
 from oncekeeper.console.store import SIGN_IN, Deed, NotStored, Store
@@ -58,7 +59,10 @@ READS = (
     "/v1/errors",
     "/v1/handlers",
     "/v1/nodes",
+    "/v1/schedule-times",
     "/v1/schedules",
+    "/v1/schedules/{name}",
+    "/v1/schedules/{name}/runs",
     "/v1/suspects",
     "/v1/tasks",
     "/v1/tasks/{id}/graph",
@@ -77,8 +81,10 @@ ACTS = (
     "/v1/suspects/rule",
     SUBMIT,
     "/v1/tasks/cancel",
+    "/v1/tasks/close",
     "/v1/tasks/retry",
     "/v1/tasks/{id}/cancel",
+    "/v1/tasks/{id}/close",
     "/v1/tasks/{id}/reschedule",
     "/v1/tasks/{id}/retry",
 )
@@ -163,6 +169,7 @@ class ConsoleServer:
         for end in ("", REMOVE):
             app.router.add_post(f"{ACCESS}/{{name}}{end}", self._keys.post)
         self._kept.add_routes(app)
+        ScheduleChanges(self._nodes, self._store).add_routes(app)
         app.on_startup.append(self._start)
         app.on_cleanup.append(self._stop)
         return app

@@ -56,6 +56,12 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
     at_ms: int
 
 
+class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
+    """The task was a dead letter, and a person has closed it. It counts as cancelled, and cannot be revived."""
+
+    reason: str
+
+
 class _Listed(msgspec.Struct, eq=False):
     """The ids under one number of a ``Held``.
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from oncekeeper.sql.outbox import DatabaseOutbox
+    from oncekeeper.task_info import TaskInfo
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -565,19 +566,23 @@ class App:
         return self._told(function, ON_HELD)
 
     def on_cancelled(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
-        """Like ``on_dead``, for each task that a person or a program has cancelled; not for tasks that expire.
+        """Like ``on_dead``, for each task that a person or a program has cancelled; not for tasks that expire,
+        or dead letters that are closed.
 
         Its handler also gets a task if the cancel came too late. It then does not call ``function``.
         """
         return self._told(function, ON_CANCELLED)
 
     def _told(self, function: Callable[[Letter], Any], name: str) -> Callable[[Letter], Any]:
+        def was_cancelled(info: TaskInfo) -> bool:
+            return info.state == "cancelled" and not info.closed
+
         def tell(letter: Letter) -> None:
-            if name != ON_CANCELLED or self.handle(letter.id).status() == "cancelled":
+            if name != ON_CANCELLED or was_cancelled(self.handle(letter.id).info()):
                 function(letter)
 
         async def tell_async(letter: Letter) -> None:
-            if name != ON_CANCELLED or await self.handle(letter.id).status_async() == "cancelled":
+            if name != ON_CANCELLED or was_cancelled(await self.handle(letter.id).info_async()):
                 await function(letter)
 
         self.task(name=name)(tell_async if is_async(function) else tell)

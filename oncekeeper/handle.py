@@ -37,6 +37,7 @@ class TaskClient(Protocol):
     async def result_async(self, task_id: TaskId, timeout_s: float | None = None) -> Any: ...
     def cancel(self, task_id: TaskId, running: bool = False) -> str: ...
     def retry(self, task_id: TaskId) -> str: ...
+    def close_letter(self, task_id: TaskId, reason: str = "") -> str: ...
     def reschedule(
         self, task_id: TaskId, *, delay: Delay | None = None, due: datetime | str | None = None
     ) -> datetime: ...
@@ -176,6 +177,16 @@ class Handle(Generic[R_co]):
 
     async def retry_async(self) -> State:
         return await _in_thread(self.retry)
+
+    def close(self, reason: str = "") -> State:
+        """Closes a dead letter for good, and returns its new state: "cancelled". It cannot be retried afterwards.
+
+        Raises Refused if the task is not a dead letter. Calling this again is safe.
+        """
+        return cast(State, self._asked().close_letter(self.task_id, reason))
+
+    async def close_async(self, reason: str = "") -> State:
+        return await _in_thread(lambda: self.close(reason))
 
     def why(self) -> dict[str, Any]:
         """Returns what happened to the task and why, as ``oncekeeper why`` shows it."""

@@ -39,7 +39,7 @@ class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
 class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What the cluster knows of one task. ``state``: as of ``Handle.status``. ``arguments``: by name, as plain JSON
     values. ``priority``: None if the handler's counts. ``node`` and ``started``: where and since when the task
-    runs now. ``attempts``: oldest first.
+    runs now. ``attempts``: oldest first. ``closed``: it was a dead letter, and is "cancelled" by ``Handle.close``.
 
     A field is None if it is not known any more, or if the token may not read it (docs/operate/security.md).
     ``unreachable`` names the nodes that did not answer, and whose attempts may be missing.
@@ -58,6 +58,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     started: datetime | None = None
     attempts: tuple[AttemptInfo, ...] = ()
     unreachable: tuple[str, ...] = ()
+    closed: bool = False
 
 
 def info_of(answer: Mapping[str, Any]) -> TaskInfo:
@@ -69,7 +70,8 @@ def info_of(answer: Mapping[str, Any]) -> TaskInfo:
     ]
     node = answer.get("node") if answer["state"] == "running" else None
     started = (answer.get("running") or {}).get("claimed")
-    return msgspec.convert({**answer, "attempts": attempts, "node": node, "started": started}, TaskInfo)
+    own = {"attempts": attempts, "node": node, "started": started, "closed": bool(answer.get("closed"))}
+    return msgspec.convert({**answer, **own}, TaskInfo)
 
 
 def error_class(error: str, trace: str) -> str | None:

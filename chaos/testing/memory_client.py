@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from oncekeeper.chaos.testing.facts import facts_of
-from oncekeeper.chaos.testing.schedules import cancel, reschedule, retry
+from oncekeeper.chaos.testing.schedules import cancel, close, reschedule, retry
 from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import Cluster
@@ -94,6 +94,7 @@ class InMemoryClient(Client):
             "due": time_text(facts.due_ms),
             "node": facts.standing.node or None,
             "attempts": attempts,
+            "closed": facts.standing.is_closed,
         }
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
@@ -114,6 +115,10 @@ class InMemoryClient(Client):
 
     def retry(self, task_id: TaskId) -> str:
         retry(self._world, task_id)
+        return self._state(task_id)
+
+    def close_letter(self, task_id: TaskId, reason: str = "") -> str:
+        close(self._world, task_id, reason)
         return self._state(task_id)
 
     def _state(self, task_id: TaskId) -> str:
@@ -141,6 +146,8 @@ class InMemoryClient(Client):
                 errors = [each.error for each in facts.attempts if each.error]
                 reason = errors[-1] if errors else facts.parked_reason
                 raise TaskFailed(f"task {text} is a dead letter: {reason}")
+            case "cancelled" if facts.standing.is_closed:
+                raise TaskCancelled(f"task {text} was a dead letter, and was closed: {facts.parked_reason}")
             case "cancelled":
                 raise TaskCancelled(f"task {text} was cancelled before it started")
             case state:

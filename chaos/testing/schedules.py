@@ -23,6 +23,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations
+from oncekeeper.node.operations.close import decide
 from oncekeeper.node.operations.reschedule import Rescheduled, Rescheduler
 from oncekeeper.raft.ledger.commands import Answer, Command, Verdict
 
@@ -118,6 +119,16 @@ def cancel(world: MemoryWorld, task_id: TaskId) -> None:
 def retry(world: MemoryWorld, task_id: TaskId) -> None:
     """Lets a task run again as a node does. Raises Refused if the task is neither dead nor cancelled."""
     _ask(cancel_and_retry.retry(_Node(world), task_id, "human:test"))
+
+
+def close(world: MemoryWorld, task_id: TaskId, reason: str) -> None:
+    """Closes a dead letter as a node does. Raises Refused if the task is none."""
+
+    async def work() -> None:
+        for error in (await decide(_Node(world), [task_id], "human:test", reason)).values():
+            raise error
+
+    _ask(work())
 
 
 def rule(world: MemoryWorld, task_id: TaskId, verdict: Verdict, reason: str) -> None:

@@ -17,6 +17,7 @@ from oncekeeper.raft.ledger.commands import (
     Deleted,
     Effects,
     Fact,
+    LettersClosed,
     Outcome,
     Resolved,
     Revive,
@@ -273,6 +274,10 @@ def _rare(effects: Effects, at_ms: int) -> Iterator[RecordedEvent]:
                 what = verdict.name.lower().replace("_", " ")
                 yield RecordedEvent(
                     index, 0, EventKind.RESOLVED, ids, at_ms, fence, what=what, by=by, reason=reason
+                )
+            case LettersClosed(ids, by, reason):
+                yield RecordedEvent(
+                    index, 0, EventKind.CANCELLED, ids, at_ms, what="closed", by=by, reason=reason
                 )
             case Deleted(ids, by) if ids not in retried:
                 yield RecordedEvent(index, 0, EventKind.CANCELLED, ids, at_ms, by=by)

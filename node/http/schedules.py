@@ -11,10 +11,12 @@ from msgspec import Meta
 from oncekeeper import schedules
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidSchedule
+from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import BLOCKS, ActBody, By, Query
 from oncekeeper.node.leader.schedule_firer import next_firing_ms
 from oncekeeper.node.operations import change_schedules
+from oncekeeper.node.operations.schedule_runs import RunsAnswer, next_times, runs_of
 from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.raft.ledger.state import Schedule
 
@@ -78,6 +80,36 @@ async def get_schedule(node: NodeApi, name: str) -> ScheduleRow:
     return _row(node, name, change_schedules.find(node, name))
 
 
+async def get_runs(node: NodeApi, name: str) -> RunsAnswer:
+    """The last and next runs of a schedule
+
+    A run by hand, or of an earlier timetable, is listed once an attempt has ended, if it is among the handler's
+    last 50 tasks and the log still finds its message.
+    """
+    return await runs_of(node, name)
+
+
+class TimesQuery(Query):
+    schedule: Annotated[str, Meta(description="a cron line, or an interval such as `every 10s`")] = ""
+    tz: Annotated[str, Meta(max_length=256)] = ""
+
+
+class TimesAnswer(msgspec.Struct):
+    next: list[str] = []
+    warning: str | None = None
+    error: Annotated[str | None, Meta(description="why `field` is wrong; then there are no times")] = None
+    field: str | None = None
+
+
+async def get_times(node: NodeApi, query: TimesQuery) -> TimesAnswer:
+    """When a schedule would fire next"""
+    try:
+        timing = schedules.parse(query.schedule, query.tz)
+    except InvalidSchedule as error:
+        return TimesAnswer(error=str(error), field=error.field)
+    return TimesAnswer(next_times(timing, wall_ms()), schedules.misleading_step(str(timing)) or None)
+
+
 class ScheduleBody(change_schedules.WantedSchedule):
     by: By = ""
 
@@ -93,6 +125,7 @@ async def put_schedule(node: NodeApi, name: str, body: ScheduleBody) -> Schedule
 
 class DeleteQuery(Query):
     by: By = ""
+    revision: Annotated[int, Meta(ge=0, description="409 unless the schedule still has this revision")] = 0
 
 
 class DeletedAnswer(msgspec.Struct):
@@ -105,7 +138,7 @@ async def delete_schedule(node: NodeApi, name: str, query: DeleteQuery) -> Delet
 
     Tasks that it has submitted still run. 409: the application's code declares it.
     """
-    await change_schedules.delete(node, name, query.by or "http")
+    await change_schedules.delete(node, name, query.by or "http", query.revision or None)
     return DeletedAnswer(name)
 
 

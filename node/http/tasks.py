@@ -20,6 +20,7 @@ from oncekeeper.node.http.requests import ROLE, ActBody, EpochMs, LocalQuery, Qu
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.attempts import doubt_of, last_failure
 from oncekeeper.node.operations.before import Branch, tree_of
+from oncekeeper.node.operations.close import Closing
 from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
@@ -129,6 +130,7 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     doubt: Annotated[str | None, Meta(description="why it is unknown whether it took effect")] = None
     limits: Annotated[tuple[TaskLimit, ...], Meta(description="those that hold for it, if it waits")] = ()
     waited_ms: WaitedMs = None
+    closed: Annotated[Closing | None, Meta(description="if it was a dead letter, and was closed")] = None
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -173,6 +175,7 @@ def for_submitter(whole: TaskAnswer, has_keys: bool) -> TaskAnswer:
         attempt=whole.attempt, fence=whole.fence, node=whole.node, due_in_ms=whole.due_in_ms, held=whole.held,
         log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
         unreachable=whole.unreachable, running=whole.running, stale=whole.stale,
+        closed=whole.closed and Closing("", whole.closed.at, ""),
     )  # fmt: skip
 
 
@@ -201,7 +204,7 @@ def view(facts: why.Facts) -> TaskAnswer:
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
     failure = last_failure(facts.attempts) if facts.state != "executed" else None
-    running = None
+    running, closed = None, why.closing(facts)
     if facts.state == "running":
         running = RunningRow(standing.attempt, standing.fence, standing.node, when(facts.claimed_ms))
     waits_until_ms = {"waiting": facts.now_ms, "running": facts.claimed_ms}.get(facts.state, 0)
@@ -224,6 +227,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         faults=facts.faults, running=running, error=failure.error if failure else None,
         doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits,
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
+        closed=closed and Closing(closed.by, when(closed.at_ms), closed.reason),
     )  # fmt: skip
 
 
@@ -311,6 +315,8 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAns
             answer.result = msgspec.Raw(found.body)
     elif state == "dead":
         answer.error = await lookup.last_error(node, id)
+    elif node.ledger.describe(id).is_closed:
+        answer.error = f"it was a dead letter, and was closed: {await lookup.last_error(node, id)}"
     elif state == "cancelled":
         answer.error = "it was cancelled before it started"
         if node.ledger.describe(id).fence:
@@ -374,7 +380,7 @@ async def post_cancel_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that had started or ended. Asking again is safe.
     """
-    return await _do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers))
+    return await do_many(node, body, partial(cancel_and_retry.cancel_all, handlers=node.handlers))
 
 
 async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
@@ -382,10 +388,10 @@ async def post_retry_many(node: NodeApi, body: ManyBody) -> ManyAnswer:
 
     `refused` names those that are in another state, or whose message is gone.
     """
-    return await _do_many(node, body, cancel_and_retry.retry_all)
+    return await do_many(node, body, cancel_and_retry.retry_all)
 
 
-async def _do_many(
+async def do_many(
     node: NodeApi,
     body: ManyBody,
     act: Callable[[NodeApi, list[TaskId], str], Awaitable[cancel_and_retry.Refusals]],

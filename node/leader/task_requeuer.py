@@ -11,7 +11,8 @@ matter, because only the ledger decides what may run.
 
 The leader believes positive evidence only: the ledger must say that the task waits because somebody freed it. An id
 that the ledger does not know proves nothing, because the ledger forgets dead and cancelled tasks after 35 days.
-Dead letters stay parked.
+Dead letters stay parked. One that a person has closed is dropped after a week, so that its error can be read
+until then.
 """
 
 from __future__ import annotations
@@ -119,11 +120,16 @@ class Verdicts:
         """Returns the tasks to append again, and those to drop only. The others stay parked."""
         again: list[ParkedTask] = []
         drop: list[ParkedTask] = []
+        closed_before_ms = self._ledger.now_ms - self._ledger.settings.closed_retention_ms // 5
         for task in tasks:
             standing = self._ledger.describe(task.id)
             if standing.state == "waiting" and standing.why in FREED:
                 again.append(task)
-            elif standing.state == "executed" or (task.kind == "suspect" and standing.state == "dead"):
+            elif (
+                standing.state == "executed"
+                or (task.kind == "suspect" and standing.state == "dead")
+                or (standing.is_closed and standing.since_ms <= closed_before_ms)
+            ):
                 drop.append(task)
         return again, drop
 

@@ -289,7 +289,8 @@ async def retry_all(node: LedgerAndLog, task_ids: Sequence[TaskId], by: str) -> 
     await fresh(node)
     refused: Refusals = {}
     for task_id in task_ids:
-        is_ended = node.ledger.describe(task_id).state in ("dead", "cancelled")
+        standing = node.ledger.describe(task_id)
+        is_ended = standing.state in ("dead", "cancelled") and not standing.is_closed
         if not is_ended and not await _forgotten(node, task_id):
             refused[task_id] = _not_dead(node, task_id)
     rest = [task_id for task_id in task_ids if task_id not in refused]
@@ -353,6 +354,8 @@ def _not_dead(node: LedgerAndLog, task_id: TaskId) -> ApiError:
         return ApiError(404, f"no task {id_text(task_id)} is known", "id")
     state = state_of(node.ledger, task_id)
     why = _NOT_DEAD.get(state, "it waits to run already")
+    if node.ledger.describe(task_id).is_closed:
+        why = "it is a dead letter that was closed for good: submit a new task"
     return ApiError(409, f"nothing to retry: {why}", outcome="not dead", state=state, id=id_text(task_id))
 
 

@@ -6,6 +6,8 @@ more, under an id of its own. If the client chooses that id, it can safely ask a
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from oncekeeper import schedules
@@ -26,6 +28,12 @@ BY_HAND = "hand"
 (node/leader/schedule_firer.py)."""
 
 
+Revision = Annotated[
+    int | None,
+    msgspec.Meta(description="409 unless the schedule still has this revision; 0: unless there is none yet"),
+]
+
+
 class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     schedule: str
     handler: str
@@ -34,6 +42,7 @@ class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     queue: str | None = None
     ttr_ms: int = 0
     catch_up: str = "latest"
+    revision: Revision = None
 
 
 def find(node: NodeApi, name: str) -> Schedule:
@@ -73,6 +82,11 @@ def _sealed(node: NodeApi, name: str, body: bytes) -> bytes:
 async def put(node: NodeApi, name: str, wanted: WantedSchedule, by: str) -> Schedule:
     """Makes a schedule, or changes it. Raises ApiError 400 for a wrong field, and as ``change``."""
     timetable = await _timetable(node, name, wanted)
+    if wanted.revision is not None:
+        await _must_be_fresh(node)
+        known = node.ledger.schedules.get(name)
+        if known is None or known.timetable != timetable:  # otherwise the request may be a repetition
+            _check_revision(name, known, wanted.revision)
     await change(node, name, PutSchedule(name, timetable, BY_HAND, by, wall_ms()))
     return find(node, name)
 
@@ -85,11 +99,36 @@ async def pause(node: NodeApi, name: str, by: str, *, paused: bool) -> Schedule:
     return find(node, name)
 
 
-async def delete(node: NodeApi, name: str, by: str) -> None:
+async def delete(node: NodeApi, name: str, by: str, revision: int | None = None) -> None:
     """Deletes a schedule. Raises ApiError 404 if there is none, and as ``change``."""
-    await fresh(node)
-    find(node, name)
+    if revision is None:
+        await fresh(node)
+        find(node, name)
+    else:
+        await _must_be_fresh(node)
+        _check_revision(name, find(node, name), revision)
     await change(node, name, DeleteSchedule(name, BY_HAND, by))
+
+
+async def _must_be_fresh(node: NodeApi) -> None:
+    if not await fresh(node):
+        raise ApiError(503, "nothing was changed, because most nodes are out of reach")
+
+
+def _check_revision(name: str, known: Schedule | None, revision: int) -> None:
+    """Raises ApiError 409 if the schedule is not as the caller has seen it.
+
+    The ledger does not check this. So a change that is being decided at this very moment goes unnoticed."""
+    if known is None:
+        if revision:
+            raise ApiError(409, f"schedule {name} was deleted meanwhile", "revision", outcome="changed")
+    elif known.owner != BY_HAND:
+        raise _declared_in_code(name)
+    elif not revision:
+        raise ApiError(409, f"there is a schedule {name} already", "name", outcome="exists")
+    elif known.revision != revision:
+        text = f"schedule {name} was changed meanwhile, by {known.by or 'somebody'}"
+        raise ApiError(409, text, "revision", outcome="changed")
 
 
 async def fire(node: NodeApi, blocks: IdBlocks, name: str, task_id: TaskId | None, by: str) -> TaskId:

@@ -199,6 +199,9 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         state = "delayed"
     if standing.state == "new" and is_forgotten_letter(places, parked, committed, stored_ms):
         state = "dead"
+    if standing.state == "new" and events and events[-1].what == "closed":
+        is_ahead = stored_ms or any(place.offset >= committed.get(place.partition, 0) for place in places)
+        state = state if is_ahead else "cancelled"  # the ledger has forgotten that it was closed
     if state == "unknown" and attempts:
         state = ended_as(attempts[-1])
     if state == "unknown" and not attempts and not events and not parked:
@@ -279,6 +282,8 @@ async def _state_now(node: NodeApi, task_id: TaskId) -> str:
     standing = node.ledger.describe(task_id)
     if standing.state == "cancelled" and standing.by == EXPIRED:
         return "expired"
+    if standing.is_closed:
+        return "closed"
     return found if standing.state in ("new", "unallocated") else state_of(node.ledger, task_id)
 
 

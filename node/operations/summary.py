@@ -12,7 +12,7 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
-from oncekeeper.node.operations.why import STUCK, Facts, by_whom, first_line, waits_for
+from oncekeeper.node.operations.why import STUCK, Facts, because, by_whom, closing, first_line, waits_for
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import counted, in_state, span_text, with_and
 
@@ -43,7 +43,7 @@ def shown_state(facts: Facts) -> str:
         return "retrying"
     if facts.state == "waiting" and (before := facts.before) is not None:
         first = before.state if before.first is None else before.first[1]
-        if first in ("dead", "cancelled", "expired", "forgotten"):
+        if first in ("dead", "cancelled", "closed", "expired", "forgotten"):
             return "blocked"
     return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
 
@@ -150,8 +150,7 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
 def _dead(facts: Facts) -> Iterator[str]:
     last = _last(facts, Ending.DEAD, Ending.DOUBT)
     yield f": it failed{_ago(facts, last.ended_ms)}, after {counted(last.attempt, 'attempt')}" if last else ""
-    error = last.error if last is not None and last.ending is Ending.DEAD else ""
-    error = error or (facts.parked_reason if facts.parked == "dead" else "") or (last.error if last else "")
+    error = _final_error(facts)
     yield f"The error: {first_line(error)}."
     remedy = "To run it again"
     if "is not registered" in error:
@@ -159,7 +158,19 @@ def _dead(facts: Facts) -> Iterator[str]:
     yield f"{remedy}: oncekeeper task retry {id_text(facts.id)}"
 
 
+def _final_error(facts: Facts) -> str:
+    last = _last(facts, Ending.DEAD, Ending.DOUBT)
+    error = last.error if last is not None and last.ending is Ending.DEAD else ""
+    return error or (facts.parked_reason if facts.parked == "dead" else "") or (last.error if last else "")
+
+
 def _cancelled(facts: Facts) -> Iterator[str]:
+    if closed := closing(facts):
+        yield ": it was a dead letter, and is closed for good"
+        yield f"It was closed{_ago(facts, closed.at_ms)}{by_whom(closed.by)}{because(closed.reason)}."
+        if error := _final_error(facts):
+            yield f"The error: {first_line(error)}."
+        return
     at_ms = next((each.at_ms for each in reversed(facts.events) if each.kind is EventKind.CANCELLED), 0)
     if facts.standing.by == EXPIRED:
         yield f": it expired{_ago(facts, at_ms)}"

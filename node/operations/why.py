@@ -9,7 +9,7 @@ fact is missing, the sentence says so.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -97,6 +97,7 @@ _SUSPECTED = {
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
+_AFTER_CLOSING = "That one will never run, so cancel this one."
 _AFTER_EXPIRY = "A retry would expire, too: cancel the tasks that wait, and submit them anew."
 _FREED = {
     "retry": "The last attempt failed.",
@@ -261,6 +262,8 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
                 yield _NO_JOURNALS
         case EventKind.RESOLVED:
             yield _ruling(event, at)
+        case EventKind.CANCELLED if event.what == "closed":
+            yield f"It was closed{at}{by_whom(event.by)}{because(event.reason)}."
         case EventKind.CANCELLED:
             yield f"It was cancelled{at}{by_whom(event.by)}."
         case EventKind.REVIVED:
@@ -337,6 +340,8 @@ def _now(facts: Facts) -> Iterable[str]:
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
             )
             yield f"It is a dead letter{reason}{since}: only a manual retry runs it again."
+        case "cancelled" if closing(facts):
+            yield "It was a dead letter, and is closed: it counts as cancelled, and cannot be retried."
         case "cancelled" if now.by == EXPIRED:
             yield f"It is cancelled by {EXPIRED}. A retry would expire, too: submit it anew."
         case "cancelled":
@@ -391,6 +396,8 @@ def waits_for(awaited: Awaited | None) -> str:
     )
     if awaited.state == "expired":
         return f"It is blocked: task {name} has expired{of}. {_AFTER_EXPIRY}"
+    if awaited.state == "closed":
+        return f"It is blocked: task {name} is a dead letter that was closed{of}. {_AFTER_CLOSING}"
     if awaited.state == "forgotten":
         return (
             f"It is blocked: task {name} became a dead letter so long ago that the ledger has forgotten it{of}. "
@@ -407,6 +414,8 @@ def waits_for(awaited: Awaited | None) -> str:
     first, state = id_text(awaited.first[0]), awaited.first[1]
     if state == "expired":
         return f"{sentence} The chain is blocked: task {first} has expired. {_AFTER_EXPIRY}"
+    if state == "closed":
+        return f"{sentence} The chain is blocked: task {first} is a dead letter that was closed. {_AFTER_CLOSING}"
     if state in ("dead", "cancelled"):
         remedy = f"It goes on after `oncekeeper task retry {first}`."
         return f"{sentence} The chain is blocked: task {first} is {in_state(state)}. {remedy}"
@@ -451,6 +460,26 @@ def _time(epoch_ms: int) -> str:
 def first_line(text: str) -> str:
     first = text.strip().splitlines()[0] if text.strip() else "no reason was recorded"
     return cut(first, 300).rstrip(".")
+
+
+class Closed(NamedTuple):
+    by: str
+    at_ms: int
+    reason: str
+
+
+def closing(facts: Facts) -> Closed | None:
+    """Returns who has closed the dead letter, when and why; None if the task is not a closed one."""
+    now, last = facts.standing, facts.events[-1] if facts.events else None
+    if facts.state != "cancelled":
+        return None
+    if last is not None and last.what == "closed" and (now.is_closed or now.state == "new"):
+        return Closed(last.by, last.at_ms, last.reason)
+    return Closed(now.by, 0, now.reason) if now.is_closed else None
+
+
+def because(reason: str) -> str:
+    return f": {first_line(reason)}" if reason else ""
 
 
 def by_whom(who: str) -> str:

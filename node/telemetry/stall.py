@@ -73,7 +73,7 @@ CAUSES: Final = {
     ),
     "cancelled": Advice(
         "Tasks wait for a task that was cancelled, or has expired",
-        "Cancel them, or retry it if it has not expired.",
+        "Cancel them, or retry it if it has not expired or been closed.",
     ),
     "dead": Advice("Tasks wait for a dead letter", "Retry it, or cancel them."),
 }

@@ -67,7 +67,10 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
 
     @own(f"{OWN}on_cancelled")
     def on_cancelled(letter: Letter) -> None:
-        if letter.handler in runners and app.handle(letter.id).status() == "cancelled":
+        if letter.handler not in runners:
+            return
+        info = app.handle(letter.id).info()
+        if info.state == "cancelled" and not info.closed:  # a closed dead letter stays a FAILURE
             runners[letter.handler].cancel(arguments_of(letter), letter.id)
 
     @own("on_dead")

@@ -128,6 +128,12 @@ class TaskQueries:
         """Does ``Handle.retry`` for the task with this id, and returns its state."""
         return str(self.request("POST", f"/v1/tasks/{_existing(task_id)}/retry").get("state", "waiting"))
 
+    def close_letter(self, task_id: TaskId, reason: str = "") -> str:
+        """Does ``Handle.close`` for the task with this id, and returns its state."""
+        return str(
+            self.request("POST", f"/v1/tasks/{_existing(task_id)}/close", json={"reason": reason})["state"]
+        )
+
     def result(self, task_id: TaskId, timeout_s: float | None = None) -> Any:
         """Waits until the task has ended, and returns its result as plain JSON values.
 

@@ -106,9 +106,9 @@ def fill(result: Any, info: TaskInfo, handle: Handle[Any]) -> None:
         if each.error_class
     ]
     last = attempts[-1] if attempts else None
-    if info.state == "cancelled":
+    if info.state == "cancelled" and not info.closed:
         errors.append(_error(TaskCancelled, "The task was cancelled."))
-    elif info.state == "dead" and not (last and last.error_class):
+    elif (info.state == "dead" or info.closed) and not (last and last.error_class):
         errors.append(_error(TaskFailed, (last and last.error) or f"See `oncekeeper why {info.id}`."))
     update(
         result,

@@ -54,6 +54,9 @@ class LateClient:
     def retry(self, task_id: TaskId) -> str:
         return self._when_moved(task_id, lambda: self._client().retry(task_id))
 
+    def close_letter(self, task_id: TaskId, reason: str = "") -> str:
+        return self._when_moved(task_id, lambda: self._client().close_letter(task_id, reason))
+
     def reschedule(
         self, task_id: TaskId, *, delay: Delay | None = None, due: datetime | str | None = None
     ) -> datetime:

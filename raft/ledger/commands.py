@@ -241,6 +241,18 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     by: str = ""
 
 
+class Close(msgspec.Struct, frozen=True, array_like=True, tag="CL"):
+    """Closes dead letters for good. SETTLED means that the task is closed, now or before. Version 6.
+
+    ``forgotten``: the proposer has seen that these tasks are dead letters, although the ledger does not know them.
+    """
+
+    ids: Ids
+    by: str = ""
+    reason: str = ""
+    forgotten: bool = False
+
+
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     """Prevents tasks that have not started from being claimed for ``hold_ms`` of ledger time.
 
@@ -367,7 +379,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew
+    | Launched | PutAccess | Lapse | Extend | Renew | Close
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
@@ -488,6 +500,12 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True, tag="de"):
     by: str
 
 
+class LettersClosed(Deleted, frozen=True, array_like=True, tag="lx"):
+    """These dead letters were closed, and count as cancelled."""
+
+    reason: str
+
+
 class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
     queue: str
     paused: bool
@@ -507,6 +525,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
 
 Event = (
     SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
+    | LettersClosed
     | LimitChanged | ScheduleChanged
 )  # fmt: skip
 

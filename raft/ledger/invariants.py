@@ -5,7 +5,7 @@ In production, the functions in raft/ledger/state.py check only the ids that the
 
 from __future__ import annotations
 
-from oncekeeper.dedup.claims import Cancelled, Dead, Held, OpenClaim, Waiting
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, OpenClaim, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
@@ -13,7 +13,9 @@ from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
 
 def check_invariants(state: LedgerState) -> None:
     """Raises LedgerCorrupt if the state contradicts itself."""
-    numbers: dict[type[TaskValue], int] = {OpenClaim: 0, Suspect: 0, Waiting: 0, Dead: 0, Cancelled: 0}
+    numbers: dict[type[TaskValue], int] = dict.fromkeys(
+        (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed), 0
+    )
     by_home: dict[tuple[int, int], int] = {}
     held = 0
     for ids, value in state.states.items():

@@ -67,6 +67,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Rule: ledger_suspects.rule,
     c.Cancel: ledger_registry.cancel,
     c.Revive: ledger_registry.revive,
+    c.Close: ledger_registry.close,
     c.Hold: ledger_registry.hold,
     c.Renew: renew,
     c.PutQueue: ledger_registry.put_queue,

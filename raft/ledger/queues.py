@@ -1,4 +1,4 @@
-"""The commands for id ranges, for cancelling, reviving and holding tasks, for queues, and for handler classes.
+"""Commands for id ranges, queues and handler classes, and for cancelling, closing, reviving and holding tasks.
 
 A command for tasks answers with *spans*: an outcome for each run of its ids (``put`` appends one). ``state.parts``
 splits the ids into runs with the same entry in the ledger. None is the entry of new and of executed tasks, which
@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.dedup.claims import Cancelled, Dead, OpenClaim, Waiting
-from oncekeeper.dedup.ids import RANGE_ID_MAX
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, OpenClaim, Waiting
+from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.commands import (
@@ -18,10 +18,12 @@ from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Answered,
     Cancel,
+    Close,
     Deleted,
     Done,
     Freed,
     Hold,
+    LettersClosed,
     LimitChanged,
     Outcome,
     PutClass,
@@ -110,6 +112,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         if value is None:
             for _, number, outcome in state.unknown(part):
                 put(spans, number, outcome)
+        elif isinstance(value, Closed):
+            put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
             state.move(part, count, value, Waiting(value.fence, 1, now, "revived", now))
             state.remember(part, lambda past: Past(runs_apart=past.runs_apart))
@@ -120,6 +124,37 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         else:
             # Answer SETTLED if the same command was applied before. Any other waiting task is left as it is.
             put(spans, count, Outcome.SETTLED if value.how == "revived" else Outcome.NEW)
+    return Answered(tuple(spans))
+
+
+def close(state: LedgerState, command: Close) -> Answered:
+    """Closes the dead letters among ``ids``. All other tasks stay as they are."""
+    state.check_ids("ids", command.ids)
+    check_text("by", command.by)
+    check_text("reason", command.reason)
+    state.check_room("ids", command.ids)
+    spans: list[Span] = []
+
+    def close_part(ids: Ids, count: int, dead: Dead | None) -> None:
+        state.move(
+            ids, count, dead, Closed(dead.fence if dead else 0, command.by, state.now_ms, command.reason)
+        )
+        state.events.append(LettersClosed(ids, command.by, command.reason))
+        put(spans, count, Outcome.SETTLED)
+
+    for part, count, value in state.parts(command.ids):
+        if value is None:
+            for fresh, number, outcome in state.unknown(part):
+                if outcome is Outcome.NEW and command.forgotten:
+                    close_part(fresh, number, None)
+                else:
+                    put(spans, number, outcome)
+        elif isinstance(value, Dead):
+            close_part(part, count, value)
+        elif isinstance(value, Cancelled):
+            put(spans, count, Outcome.SETTLED if isinstance(value, Closed) else Outcome.CANCELLED)
+        else:
+            put(spans, count, Outcome.NEW if isinstance(value, Waiting) else Outcome.BUSY)
     return Answered(tuple(spans))
 
 

@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting, cut
+from oncekeeper.dedup.claims import Closed, Dead, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
@@ -48,13 +48,20 @@ class TaskState(msgspec.Struct, frozen=True):
     why: str = ""
     """Why the id is in this state.
 
-    Suspect: lapsed, replaced, left, doubt. Waiting: retry, released, testimony, ruled, revived, held."""
+    Suspect: lapsed, replaced, left, doubt. Waiting: retry, released, testimony, ruled, revived, held.
+    Cancelled: "closed" if it was a dead letter."""
     by: str = ""
     """Who cancelled the task."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` that testified "started"."""
     held_by: str = ""
     held_reason: str = ""
+    reason: str = ""
+    """Why a person has closed the dead letter."""
+
+    @property
+    def is_closed(self) -> bool:
+        return self.why == "closed"
 
 
 class LedgerReads:
@@ -179,6 +186,10 @@ class LedgerReads:
             )
         if isinstance(value, Dead):
             return TaskState("dead", value.fence, attempt=value.attempt, since_ms=value.at_ms)
+        if isinstance(value, Closed):
+            return TaskState(
+                "cancelled", value.fence, since_ms=value.at_ms, why="closed", by=value.by, reason=value.reason
+            )
         return TaskState("cancelled", value.fence, since_ms=value.at_ms, by=value.by)
 
     def suspects(self, after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:

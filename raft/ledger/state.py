@@ -18,6 +18,7 @@ import msgspec
 
 from oncekeeper.dedup.claims import (
     Cancelled,
+    Closed,
     Dead,
     Held,
     OpenClaim,
@@ -36,7 +37,7 @@ from oncekeeper.raft.ledger.commands import Deleted, Event, Heartbeat, LimitChan
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.tokens import Tokens
 
-TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled
+TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed
 
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
@@ -228,6 +229,7 @@ class LedgerState:
             Waiting: 0,
             Dead: 0,
             Cancelled: 0,
+            Closed: 0,
         }
         self.held = 0
 
@@ -412,7 +414,7 @@ class LedgerState:
             suspect=self.numbers[Suspect],
             held=self.held,
             dead=self.numbers[Dead],
-            cancelled=self.numbers[Cancelled],
+            cancelled=self.numbers[Cancelled] + self.numbers[Closed],
             retrying=self.numbers[Waiting],
             allocated=self.next_id - 1,
         )

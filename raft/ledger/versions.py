@@ -21,6 +21,7 @@ import msgspec
 
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
+    Close,
     Done,
     Extend,
     Fact,
@@ -42,7 +43,8 @@ Version 3 has the same rules as version 2. From version 3 on, the members of the
 know only version 2 would count other majorities (raft/messages.py, MEMBERS). Version 4 knows people and programs
 with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
 From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
-ledger remembers how attempts were lost (dedup/pasts.py), and it forgets no task that waits for a retry."""
+ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, and dead
+letters can be closed."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -51,6 +53,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Lapse: 5,
     Extend: 6,
     Renew: 6,
+    Close: 6,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

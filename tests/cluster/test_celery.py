@@ -134,6 +134,21 @@ def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop
     assert {"source": 1, "target": 0, "kind": "submitted"} in graph["lines"]
 
 
+def test_a_closed_dead_letter_stays_a_failure(shop: Shop):
+    result = shop.fail.delay(name="closed")
+    handle = shop.client.handle(task_of(shop, result, "dead").id)
+    assert handle.close("rightly dead") == "cancelled"
+    # A cancel that came too late has left this notice, and it may run after the close.
+    letter = {
+        "id": handle.id,
+        "handler": handle.info().handler,
+        "arguments": {},
+        "reason": "cancelled by ann",
+    }
+    shop.client.submit("celery.oncekeeper:on_cancelled", {"letter": letter}).result(WAIT_S)
+    assert shop.app.backend.get_task_meta(result.id)["status"] == "FAILURE"
+
+
 def test_retry_ignore_and_reject_work_as_in_celery(shop: Shop):
     flaky = shop.flaky.delay(name="flaky")
     assert flaky.get(WAIT_S) == 2

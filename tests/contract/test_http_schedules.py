@@ -6,7 +6,10 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.raft.ledger.commands import Done, Fire, PutSchedule, Timetable
+from oncekeeper.dedup.ids import id_text, ids_of
+from oncekeeper.message.envelope import time_text
+from oncekeeper.node.leader.schedule_firer import firing_id
+from oncekeeper.raft.ledger.commands import Done, Fire, Launched, PutSchedule, Result, Timetable
 from tests.support.http_node import NOW_MS, Caller, FakeNode
 
 EVERY_MINUTE = {"schedule": "* * * * *", "handler": "shop.charge", "body": {"order": 5}}
@@ -126,3 +129,56 @@ async def test_a_schedule_shows_when_it_fired_last_and_what_was_left_out(
     shown = (await call.get("/v1/schedules/tick")).body
     assert (shown["last"], shown["next"]) == ("2026-05-28T20:26:45.000Z", "2026-05-28T20:26:46.000Z")
     assert (shown["fired"], shown["missed"]) == (1, 4)
+
+
+async def test_a_change_with_an_old_revision_is_refused(node: FakeNode, call: Caller) -> None:
+    async def put(revision: int, **change: str) -> Any:
+        return await call.ask(
+            "PUT", "/v1/schedules/tick", json={**EVERY_MINUTE, **change, "revision": revision}
+        )
+
+    first = (await put(0)).body["revision"]
+    assert (await put(0)).status == 200  # the same request again
+    assert (await put(0, schedule="@daily")).body["field"] == "name"
+    second = (await put(first, schedule="@hourly", by="ann")).body["revision"]
+    late = await put(first, schedule="@daily")
+    assert (late.status, late.body["error"]) == (409, "schedule tick was changed meanwhile, by ann")
+    assert (await call.ask("DELETE", f"/v1/schedules/tick?revision={first}")).status == 409
+    assert node.ledger.schedules["tick"].timetable.when == "0 * * * *"
+    assert (await call.ask("DELETE", f"/v1/schedules/tick?revision={second}")).status == 200
+    assert (await put(second)).body["error"] == "schedule tick was deleted meanwhile"
+
+
+async def test_the_next_times_are_told_before_there_is_a_schedule(call: Caller) -> None:
+    async def times(**query: str) -> Any:
+        return (await call.get("/v1/schedule-times", params=query)).body
+
+    yearly = (await times(schedule="0 3 1 1 *", tz="Europe/Berlin"))["next"]
+    assert [(int(at[:4]) - int(yearly[0][:4]), at[4:]) for at in yearly] == [
+        (years, "-01-01T02:00:00.000Z") for years in range(5)
+    ]
+    assert "does not fire every 90m" in (await times(schedule="*/90 * * * *"))["warning"]
+    wrong = await times(schedule="@daily", tz="Mars/Base")
+    assert (wrong["next"], wrong["field"]) == ([], "tz")
+
+
+async def test_the_last_runs_are_the_times_that_have_fired(node: FakeNode, call: Caller) -> None:
+    put = (await call.ask("PUT", "/v1/schedules/tick", json=EVERY_MINUTE)).body
+    first_ms = (node.ledger.schedules["tick"].since_ms // 60_000 + 1) * 60_000
+    executed, missed, dead, coming = (first_ms + minutes * 60_000 for minutes in range(4))
+    node.apply(
+        *(Fire("tick", put["revision"], at, at != missed, int(at == missed)) for at in (executed, missed))
+    )
+    node.apply(*(Fire("tick", put["revision"], at, True, 0) for at in (dead, coming)))
+    session = node.join()
+    for at_ms, result in ((executed, Result.DONE), (dead, Result.DEAD)):
+        node.apply(Launched("tick", at_ms))
+        node.settle(session, ids_of([firing_id("tick", at_ms)]), result)
+    runs = (await call.get("/v1/schedules/tick/runs")).body
+    assert [(run["id"], run["at"], run["state_name"]) for run in runs["last"]] == [
+        (id_text(firing_id("tick", at_ms)), time_text(at_ms), state)
+        for at_ms, state in ((coming, "waiting"), (dead, "dead letter"), (executed, "executed"))
+    ]
+    assert runs["next"] == [time_text(coming + minutes * 60_000) for minutes in range(1, 6)]
+    await call.post("/v1/schedules/tick/pause")
+    assert (await call.get("/v1/schedules/tick/runs")).body["next"] == []

@@ -231,7 +231,7 @@ class FakeNode:
     # --- moving tasks about ---------------------------------------------------------------------------------------
 
     def join(self, node: str = "n2", incarnation: int = 1) -> int:
-        (joined,) = self.apply(Join(node, incarnation, 4000))
+        (joined,) = self.apply(Join(node, incarnation, 4000, speaks=self.ledger.version))
         assert isinstance(joined, Joined)
         return joined.session
 

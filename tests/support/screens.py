@@ -57,6 +57,8 @@ def screens(shop: Shop) -> dict[str, str]:
         "charts-week": "charts?period=week&queue=payments",
         "search-found": "tasks?q=4711",
         "search-none": "tasks?q=order_id%3A47110",
+        "schedule-new": "schedule",
+        "schedule-in-code": "schedule/shop.close_the_books",
         "overview": "",
     }
 

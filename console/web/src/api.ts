@@ -10,6 +10,7 @@ export class Refusal extends Error {
     readonly status: number,
     message: string,
     readonly unknown = false,
+    readonly field: string | null = null,
   ) {
     super(message);
   }
@@ -40,14 +41,14 @@ async function ask<T>(path: string, options: RequestInit): Promise<T> {
     throw new Refusal(0, "Cannot reach the console's server. Was it stopped?", options.method === "POST");
   }
   const text = await answer.text();
-  let content: { error?: string; unknown?: boolean };
+  let content: { error?: string; unknown?: boolean; field?: string | null };
   try {
     content = withNumbers(JSON.parse(text || "{}", keepExact as (key: string, value: unknown) => unknown)) as object;
   } catch {
     // For example, a proxy has sent its own error page.
     throw new Refusal(answer.status, `The server answered with HTTP ${answer.status}, and no JSON.`, options.method === "POST");
   }
-  if (!answer.ok) throw new Refusal(answer.status, content.error ?? `HTTP ${answer.status}`, content.unknown === true);
+  if (!answer.ok) throw new Refusal(answer.status, content.error ?? `HTTP ${answer.status}`, content.unknown === true, content.field);
   return content as T;
 }
 

@@ -2,6 +2,7 @@
 // the page is closed.
 import { useState } from "preact/hooks";
 import { get, post } from "./api";
+import { FOR_GOOD, ReasonInput } from "./close";
 import { number, tasks } from "./format";
 import { Act, At, Card, Id, Missing, Shape, Trouble, useAsked, wordFor } from "./parts";
 import { params, parse } from "./query";
@@ -15,6 +16,7 @@ const TYPED_FROM = 1000; // for more tasks than these, a person types how many t
 const SAID: Record<Many, { button: string; will: string; did: [string, string] }> = {
   retry: { button: "Retry", will: "run again", did: ["was retried", "were retried"] },
   cancel: { button: "Cancel", will: "be cancelled", did: ["was cancelled", "were cancelled"] },
+  close: { button: "Close", will: "be closed", did: ["was closed", "were closed"] },
 };
 
 interface Answer {
@@ -39,21 +41,34 @@ export function RetryAll({ line, title }: { line: string; title: string }) {
   );
 }
 
+export function CloseAll({ line, title }: { line: string; title: string }) {
+  return (
+    <Act onClick={() => look("close", line, title)} hint={HINT}>
+      Close all…
+    </Act>
+  );
+}
+
 /** What can be done to all tasks that this search finds, not only to those on the page. */
 export function ForAll({ line }: { line: string }) {
   const { state } = params(parse(line));
-  const can: Many | null = state === "dead" ? "retry" : state === "waiting" || state === "delayed" ? "cancel" : null;
-  if (!can || !picture.value?.tasks[state as State]) return null;
+  const acts: Many[] = state === "dead" ? ["retry", "close"] : state === "waiting" || state === "delayed" ? ["cancel"] : [];
+  if (!picture.value?.tasks[state as State]) return null;
   return (
-    <Act onClick={() => look(can, line, "")} hint={HINT}>
-      {SAID[can].button} all that match…
-    </Act>
+    <>
+      {acts.map((can) => (
+        <Act key={can} onClick={() => look(can, line, "")} hint={HINT}>
+          {SAID[can].button} all that match…
+        </Act>
+      ))}
+    </>
   );
 }
 
 export function Bulk({ id }: { id: string }) {
   const [rate, setRate] = useState(0);
   const [typed, type] = useState("");
+  const [why, setWhy] = useState("");
   const asked = useAsked(() => get<Answer>(`v1/bulk/${id}`), id, AGAIN_MS);
   if (!asked.value) return asked.error ? <Trouble text={asked.error} /> : <div class="loading" />;
   const { job, states } = asked.value;
@@ -82,6 +97,7 @@ export function Bulk({ id }: { id: string }) {
                   ))}
                 </select>
               </label>
+              {job.act === "close" && <ReasonInput value={why} set={setWhy} />}
               {left > TYPED_FROM && (
                 <input
                   aria-label="How many tasks?"
@@ -95,7 +111,7 @@ export function Bulk({ id }: { id: string }) {
               <Act
                 kind="main"
                 not={!isMeant && `To confirm, type the number of tasks: ${number(left)}.`}
-                onClick={() => change("start", `${tasks(left)} will ${said.will}`, { rate })}
+                onClick={() => change("start", `${tasks(left)} will ${said.will}`, { rate, reason: why.trim() })}
               >
                 {said.button} {tasks(left)}
               </Act>
@@ -109,6 +125,7 @@ export function Bulk({ id }: { id: string }) {
       <p class="soft">
         <a class="link" href={`#/${search(job.line)}`}>{job.title || job.line}</a> · {job.by}, <At at={new Date(job.made_ms).toISOString()} />
       </p>
+      {job.act === "close" && isOpen && <p>{FOR_GOOD}</p>}
       <Trouble text={asked.error || job.trouble} />
       <Missing of={{ unreachable: job.missing }} what="Matching tasks" />
       {job.more && <Trouble text="More tasks match than one bulk action can take. Repeat it afterwards." />}

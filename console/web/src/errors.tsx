@@ -1,6 +1,6 @@
 // Why tasks failed: a thousand failures of one cause are one line.
 import { get } from "./api";
-import { RetryAll } from "./bulk";
+import { CloseAll, RetryAll } from "./bulk";
 import { epoch, number } from "./format";
 import { EditNote, NoteOn, type Notes, useNotes } from "./notes";
 import { Ago, Empty, Missing, Shape, Trouble, useAsked } from "./parts";
@@ -97,6 +97,7 @@ function Row({ cause, notes }: { cause: Cause; notes: Notes }) {
       <td class="right acts">
         <EditNote cause={cause.cause} title={cause.title} notes={notes} />
         {cause.dead > 0 && <RetryAll line={line} title={cause.title} />}
+        {cause.dead > 0 && <CloseAll line={line} title={cause.title} />}
       </td>
     </tr>
   );

@@ -14,6 +14,7 @@ import { Overview } from "./overview";
 import { filled, isTyping, Shape, Trouble } from "./parts";
 import { People } from "./people";
 import { Queues } from "./queues";
+import { SchedulePage } from "./schedule";
 import { Schedules } from "./schedules";
 import * as shared from "./state";
 import { Submit } from "./submit";
@@ -37,7 +38,7 @@ const SCREENS = [
 const screens = () => SCREENS.filter((screen) => !screen.admin || shared.me.value?.is_admin);
 
 /** Pages that belong to a screen. */
-const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity", later: "schedules" };
+const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity", later: "schedules", schedule: "schedules" };
 
 const KEYS = [
   ["/", "search tasks"],
@@ -196,6 +197,7 @@ const PAGES: Record<string, (id: string) => JSX.Element> = {
   bulk: (id) => <Bulk id={id} key={id} />,
   activity: () => <Activity />,
   people: () => <People />,
+  schedule: (name) => <SchedulePage name={name} key={name} />,
   schedules: () => <SchedulesAndDelayed />,
   later: () => <SchedulesAndDelayed />, // its address in earlier releases
   nodes: () => <Nodes />,

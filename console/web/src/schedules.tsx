@@ -2,7 +2,7 @@ import { get, part } from "./api";
 import { epoch, number } from "./format";
 import { Act, Ago, Empty, Trouble, useAsked } from "./parts";
 import { write } from "./query";
-import { act, search } from "./state";
+import { act, go, search } from "./state";
 import { type Column, Table } from "./table";
 import type { Schedule } from "./types";
 
@@ -19,22 +19,28 @@ const COLUMNS: Column<Schedule>[] = [
 export function Schedules() {
   const asked = useAsked(() => get<{ schedules: Schedule[] }>("v1/schedules"), "schedules", AGAIN_MS);
   const rows = asked.value?.schedules ?? [];
-  const change = (done: Promise<boolean>) => void done.then(asked.again);
   return (
     <section>
-      <h1>Schedules</h1>
+      <header class="head">
+        <h1>Schedules</h1>
+        <div class="acts">
+          <Act onClick={() => go("schedule")}>New schedule</Act>
+        </div>
+      </header>
       <Trouble text={asked.error} />
       {asked.value && !rows.length ? (
         <Empty>
-          There are no schedules. Create one with <code>oncekeeper schedule put</code> or <code>@app.task(schedule="0 9 * * *")</code>.
+          There are no schedules. Create one here, or in the code with <code>@app.task(schedule="0 9 * * *")</code>.
         </Empty>
       ) : (
         <Table columns={COLUMNS} rows={rows} hasActs>
           {(one) => (
             <tr key={one.name}>
               <td>
-                <strong>{one.name}</strong>
-                {one.owner === "code" && <span class="tag">in code</span>}
+                <a class="link" href={`#/schedule/${part(one.name)}`}>
+                  <strong>{one.name}</strong>
+                </a>
+                {one.owner === "code" && <span class="tag" title="Only the code can change or delete it">in code</span>}
               </td>
               <td>
                 <span class="mono">{one.schedule}</span> <span class="soft">{one.tz}</span>
@@ -50,28 +56,27 @@ export function Schedules() {
                 {one.missed > 0 && <span class="doubt"> · {number(one.missed)} missed</span>}
               </td>
               <td class="right acts">
-                <Act
-                  hint="Submits its task now. The schedule does not change."
-                  onClick={() => change(act(`v1/schedules/${part(one.name)}/fire`, `A task of ${one.name} was submitted`))}
-                >
-                  Run now
-                </Act>
-                <Act
-                  onClick={() =>
-                    change(
-                      one.paused
-                        ? act(`v1/schedules/${part(one.name)}/resume`, `${one.name} is resumed`)
-                        : act(`v1/schedules/${part(one.name)}/pause`, `${one.name} is paused`),
-                    )
-                  }
-                >
-                  {one.paused ? "Resume" : "Pause"}
-                </Act>
+                <Steer one={one} again={asked.again} />
               </td>
             </tr>
           )}
         </Table>
       )}
     </section>
+  );
+}
+
+/** What can be done to every schedule, also to one that the code declares. */
+export function Steer({ one, again }: { one: Schedule; again: () => void }) {
+  const ask = (verb: string, done: string) => () => void act(`v1/schedules/${part(one.name)}/${verb}`, done).then(again);
+  return (
+    <>
+      <Act hint="Submits its task now. The schedule does not change." onClick={ask("fire", `A task of ${one.name} was submitted`)}>
+        Run now
+      </Act>
+      <Act onClick={one.paused ? ask("resume", `${one.name} is resumed`) : ask("pause", `${one.name} is paused`)}>
+        {one.paused ? "Resume" : "Pause"}
+      </Act>
+    </>
   );
 }

@@ -149,12 +149,12 @@ export async function act(path: string, done: string, body: object = {}): Promis
 
 const MANY_MAX = 1000; // tasks of one request
 
-/** Lets these tasks run again, or cancels them. Returns what came of it. */
-export async function many(ids: string[], act: Many, said: [string, string]): Promise<string> {
+/** Lets these tasks run again, or cancels or closes them. Returns what came of it. */
+export async function many(ids: string[], act: Many, said: [string, string], more: object = {}): Promise<string> {
   let done = 0;
   const refused: { error: string }[] = [];
   for (let at = 0; at < ids.length; at += MANY_MAX) {
-    const body = { ids: ids.slice(at, at + MANY_MAX) };
+    const body = { ids: ids.slice(at, at + MANY_MAX), ...more };
     const answer = await post<{ done: number; refused: { error: string }[] }>(`v1/tasks/${act}`, body);
     done += answer.done;
     refused.push(...answer.refused);

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 import { get, part, post, Refusal } from "./api";
 import { Attempts } from "./attempts";
+import { CloseLetters } from "./close";
 import { number, span } from "./format";
 import { TaskGraph } from "./graph";
 import { TaskLogs } from "./logs";
@@ -92,7 +93,7 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
       again();
       return STOPPED[state] ?? `The task's state is now: ${WORDS[state]}`;
     });
-  const canRetry = ["dead", "cancelled"].includes(task.state);
+  const canRetry = ["dead", "cancelled"].includes(task.state) && !task.closed;
   const canCancel = ["waiting", "delayed"].includes(task.state);
   useKeys({
     r: () => canRetry && !cannotAct.value && retry(),
@@ -110,6 +111,7 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
           Retry
         </Act>
       )}
+      {task.state === "dead" && <CloseLetters ids={[task.id]} done={again} />}
       <Act
         onClick={() => go(`submit?like=${task.id}`)}
         not={task.body === null && !task.body_left_out ? "Its arguments are no longer stored." : null}

@@ -1,6 +1,7 @@
 import { Component, createRef } from "preact";
 import { useCallback, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { ForAll } from "./bulk";
+import { CloseLetters } from "./close";
 import { between, countOf, epoch, fromNow, fullTime, number, span, tasks, time } from "./format";
 import { Act, Copy, Empty, Id, Missing, shownState, StateOf, Trouble, useAsked, useKeys, wordFor, WORDS } from "./parts";
 import { command, getTasks, params, parse, stateOf, write } from "./query";
@@ -221,6 +222,14 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
           >
             Retry
           </Act>
+          <CloseLetters
+            ids={[...picked]}
+            not={cannot(
+              chosen.every((row) => row.state === "dead"),
+              "Only dead letters can be closed.",
+            )}
+            done={() => pick(new Set())}
+          />
           <Act
             k="c"
             onClick={cancel}

@@ -92,7 +92,7 @@ export interface Cause {
   last: string;
 }
 
-export type Many = "retry" | "cancel";
+export type Many = "retry" | "cancel" | "close";
 
 /** An act on all tasks that a search finds. The console's server carries it out. */
 export interface Job {
@@ -183,6 +183,7 @@ export interface LeftOut {
 }
 
 export interface Task extends Gathered {
+  closed?: { by: string; at: string | null; reason: string } | null;
   id: string;
   state: State;
   queue: string | null;
@@ -226,7 +227,13 @@ export interface Schedule {
   schedule: string;
   tz: string | null;
   handler: string;
+  queue: string;
+  body: unknown;
+  ttr_ms: number;
+  catch_up: "latest" | "all" | "none";
   owner: "code" | "hand";
+  by: string | null;
+  revision: number;
   paused: boolean;
   last: string | null;
   next: string | null;

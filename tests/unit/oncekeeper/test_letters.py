@@ -8,6 +8,7 @@ import pytest
 
 from oncekeeper import App, Letter
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.message.envelope import BODY_BYTES_MAX
 
 
@@ -126,3 +127,22 @@ def test_an_ordinary_task_with_the_name_on_cancelled_gets_no_letter(
     oncekeeper_cluster.submit(mail.options(delay="1h"), "ann").cancel()
     oncekeeper_cluster.run_until_idle()
     assert (oncekeeper_cluster.dead_letters(), told) == ({}, [])
+
+
+def test_a_closed_dead_letter_is_not_told_as_cancelled(oncekeeper_cluster: InMemoryCluster) -> None:
+    app = App("closing")
+    told: list[Letter] = []
+    app.on_cancelled(told.append)
+
+    @app.task(retries=0)
+    def fail() -> None:
+        raise ValueError("no")
+
+    handle = oncekeeper_cluster.submit(fail)
+    oncekeeper_cluster.run_until_idle()
+    assert handle.close("rightly dead") == "cancelled"
+    # A cancel that came too late has left this notice, and it may run after the close.
+    letter = {"id": handle.id, "handler": "closing.fail", "arguments": {}, "reason": "cancelled by ann"}
+    oncekeeper_cluster.client.submit(f"closing.{ON_CANCELLED}", {"letter": letter}).result()
+    assert (told, oncekeeper_cluster.dead_letters(), handle.info().closed) == ([], {}, True)
+    assert handle.why()["summary"][1].endswith("by test: rightly dead.")
