@@ -20,7 +20,7 @@ from oncekeeper.node.http.requests import ROLE, ActBody, EpochMs, LocalQuery, Qu
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.attempts import doubt_of, last_failure
 from oncekeeper.node.operations.before import Branch, tree_of
-from oncekeeper.node.operations.close import Closing
+from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
@@ -130,7 +130,7 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     doubt: Annotated[str | None, Meta(description="why it is unknown whether it took effect")] = None
     limits: Annotated[tuple[TaskLimit, ...], Meta(description="those that hold for it, if it waits")] = ()
     waited_ms: WaitedMs = None
-    closed: Annotated[Closing | None, Meta(description="if it was a dead letter, and was closed")] = None
+    closed: Annotated[ClosedRow | None, Meta(description="if it was a dead letter, and was closed")] = None
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -175,7 +175,7 @@ def for_submitter(whole: TaskAnswer, has_keys: bool) -> TaskAnswer:
         attempt=whole.attempt, fence=whole.fence, node=whole.node, due_in_ms=whole.due_in_ms, held=whole.held,
         log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
         unreachable=whole.unreachable, running=whole.running, stale=whole.stale,
-        closed=whole.closed and Closing("", whole.closed.at, ""),
+        closed=whole.closed and ClosedRow("", whole.closed.at, ""),
     )  # fmt: skip
 
 
@@ -227,7 +227,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         faults=facts.faults, running=running, error=failure.error if failure else None,
         doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits,
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
-        closed=closed and Closing(closed.by, when(closed.at_ms), closed.reason),
+        closed=closed and ClosedRow(closed.by, when(closed.at_ms), closed.reason),
     )  # fmt: skip
 
 

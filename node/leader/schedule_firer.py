@@ -34,7 +34,7 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidSchedule, LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch, time_text
@@ -52,6 +52,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import Firing, Schedule
 from oncekeeper.schedules import Timing, parse
+from oncekeeper.submits.firing_ids import firing_id
 from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.schedules")
@@ -63,12 +64,6 @@ UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a f
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
 DECLARED: Final = "code"
-_NAMESPACE: Final = "@schedule"  # no queue can have this name, so no user's key makes the id of a firing
-
-
-def firing_id(name: str, at_ms: int) -> bytes:
-    """Returns the id of a firing's task. It is made of nothing but (schedule, time)."""
-    return keyed_id(_NAMESPACE, f"{at_ms} {name}")
 
 
 def firing_task(firing: Firing, now_ms: int) -> TaskBatch:

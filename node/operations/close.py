@@ -41,7 +41,7 @@ from oncekeeper.text.words import in_state
 _log = logging.getLogger("oncekeeper.node")
 
 
-class Closing(msgspec.Struct, frozen=True):
+class ClosedRow(msgspec.Struct, frozen=True):
     """Who has closed a dead letter, when and why."""
 
     by: str

@@ -21,7 +21,6 @@ from oncekeeper.errors import InvalidSchedule
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, faults_of, fresh
-from oncekeeper.node.leader.schedule_firer import firing_id
 from oncekeeper.node.operations.attempts import attempts_of, last_failure
 from oncekeeper.node.operations.change_schedules import find
 from oncekeeper.node.operations.lookup import ended_as, state_in_log, state_of
@@ -31,6 +30,7 @@ from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.node.operations.wanted_tasks import TaskRow, WantedTasks
 from oncekeeper.raft.ledger.state import Schedule
 from oncekeeper.schedules import Timing, parse
+from oncekeeper.submits.firing_ids import firing_id
 from oncekeeper.text.words import state_name
 
 LAST = 10

@@ -462,20 +462,20 @@ def first_line(text: str) -> str:
     return cut(first, 300).rstrip(".")
 
 
-class Closed(NamedTuple):
+class ClosedBy(NamedTuple):
     by: str
     at_ms: int
     reason: str
 
 
-def closing(facts: Facts) -> Closed | None:
+def closing(facts: Facts) -> ClosedBy | None:
     """Returns who has closed the dead letter, when and why; None if the task is not a closed one."""
     now, last = facts.standing, facts.events[-1] if facts.events else None
     if facts.state != "cancelled":
         return None
     if last is not None and last.what == "closed" and (now.is_closed or now.state == "new"):
-        return Closed(last.by, last.at_ms, last.reason)
-    return Closed(now.by, 0, now.reason) if now.is_closed else None
+        return ClosedBy(last.by, last.at_ms, last.reason)
+    return ClosedBy(now.by, 0, now.reason) if now.is_closed else None
 
 
 def because(reason: str) -> str:

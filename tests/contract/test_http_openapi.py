@@ -14,7 +14,7 @@ from oncekeeper.node.api import PeerUnreachable
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import HandlerSignature
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.raft.ledger.commands import RaiseVersion, Result, Rule, Verdict
+from oncekeeper.raft.ledger.commands import AllocateIds, RaiseVersion, Result, Rule, Verdict
 from tests.support.http_node import Caller, FakeDeploys, FakeNode, handler, one
 
 DOCUMENT = document(ROUTES, "0.1.0")
@@ -87,6 +87,8 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "result": ("/v1/tasks/2/result", None),
         "cancel": ("/v1/tasks/3/cancel", None),
         "retry": ("/v1/tasks/3/retry", {}),
+        "close": ("/v1/tasks/7/close", {"reason": "withdrawn"}),
+        "close_many": ("/v1/tasks/close", {"ids": ["7", "4"]}),
         "cancel_many": ("/v1/tasks/cancel", {"ids": ["3", "4"]}),
         "retry_many": ("/v1/tasks/retry", {"ids": ["3", "4"]}),
         "states": ("/v1/tasks/states", {"ids": ["1", "2"]}),
@@ -116,6 +118,8 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "wheel": (f"/v1/deployments/wheel?sha256={'0' * 64}", None),
         "skip": ("/v1/partitions/skip", {"partition": 3}),
         "schedule": ("/v1/schedules/tick", None),
+        "schedule_runs": ("/v1/schedules/tick/runs", None),
+        "schedule_times": ("/v1/schedule-times?schedule=@daily", None),
         "put_schedule": ("/v1/schedules/put", {"schedule": "every 1h", "handler": "shop.charge"}),
         "delete_schedule": ("/v1/schedules/gone", None),
         "pause_schedule": ("/v1/schedules/tick/pause", None),
@@ -145,6 +149,8 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
     node.apply(RaiseVersion(3, both))
     node.apply(RaiseVersion(4, both))
     node.apply(RaiseVersion(5, both))
+    node.apply(RaiseVersion(6, both), AllocateIds(1))
+    node.settle(session, one(7), Result.DEAD)
     node.settle(session, one(2), Result.DONE)
     node.settle(session, one(4), Result.DOUBT)
     held = node.settle(session, one(6), Result.DOUBT)

@@ -8,8 +8,8 @@ import pytest
 
 from oncekeeper.dedup.ids import id_text, ids_of
 from oncekeeper.message.envelope import time_text
-from oncekeeper.node.leader.schedule_firer import firing_id
 from oncekeeper.raft.ledger.commands import Done, Fire, Launched, PutSchedule, Result, Timetable
+from oncekeeper.submits.firing_ids import firing_id
 from tests.support.http_node import NOW_MS, Caller, FakeNode
 
 EVERY_MINUTE = {"schedule": "* * * * *", "handler": "shop.charge", "body": {"order": 5}}
