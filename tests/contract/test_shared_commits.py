@@ -213,7 +213,7 @@ def test_a_program_gives_nothing_to_a_writer_of_another_user_or_release(shop):
         shop.link._connect_at = 0.0
         shop.link.want()
         with listener.accept()[0] as program:
-            program.send(b"oncekeeper writer 2")
+            program.send(b"oncekeeper writer 1")
             shop.charge.submit(1)
             assert program.recv(100) == b""
     assert shop.orders() == Counter([1])
