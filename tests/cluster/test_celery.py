@@ -129,9 +129,9 @@ def test_a_failure_is_a_dead_letter_and_a_retry_of_it_mends_the_chain(shop: Shop
     shop.client.handle(task.id).retry()
     eventually("the chain ends", lambda: shop.app.backend.get_task_meta(result.id)["status"] == "SUCCESS")
     assert (shop.effects("errback"), shop.effects("next")) == (["[]"], ["[None]"])
-    graph = shop.client.request("GET", f"/v1/tasks/{task_of(shop, result, 'executed').id}/graph")
-    assert (graph["boxes"][1]["ids"], graph["gaps"]) == ([task.id], [])
-    assert {"source": 1, "target": 0, "kind": "submitted"} in graph["lines"]
+    graph = shop.client.request("GET", f"/v1/tasks/{task.id}/graph")
+    sent = [graph["boxes"][line["target"]] for line in graph["lines"] if line["kind"] == "submitted"]
+    assert {"errback", "held"} <= {box["handlers"][0].rpartition(".")[2] for box in sent}
 
 
 def test_a_closed_dead_letter_stays_a_failure(shop: Shop):
