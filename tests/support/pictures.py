@@ -54,12 +54,13 @@ def give_a_day(data: Path) -> int:
     api = connect_directory(data)
     write_past(history, DAY, made_up)
     count = api.get("/v1/charts", period="day")["total"]["executed"]
-    lifelike_app.close_the_books.submit_many({} for _ in range(count))
-    goal = 2 * count
-    eventually("they have run", lambda: api.get("/v1/charts", period="day")["total"]["executed"] == goal)
+    lifelike_app.remind.submit_many({"order_id": number} for number in range(count))
+    eventually(
+        "they have run", lambda: api.get("/v1/charts", handler="shop.remind")["total"]["executed"] == count
+    )
     with closing(sqlite3.connect(history, timeout=60)) as db, db:
         for table in ("sums", "recent_sums"):
-            db.execute(f"DELETE FROM {table} WHERE handler = 'shop.close_the_books'")
+            db.execute(f"DELETE FROM {table} WHERE handler = 'shop.remind'")
     return count
 
 
