@@ -120,7 +120,7 @@ export function Chart({ name, kind, bars, stepMs, scale, at, choose, said }: Cha
           <path class="bars partial" d={drawn(true)} />
         </svg>
       </div>
-      <div class="ticks" aria-hidden="true">
+      <div class={bars.length * stepMs > DAY_MS ? "ticks days" : "ticks"} aria-hidden="true">
         {ticks(bars[0]?.atMs ?? 0, bars.length * stepMs).map(([part, text]) => (
           <span key={part} style={{ left: `${100 * part}%` }}>
             {text}
