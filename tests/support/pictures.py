@@ -87,12 +87,12 @@ def main(folder: Path) -> None:
         ).click()
         page.get_by_text("0.0 now").wait_for()
         page.locator(".toast").wait_for(state="detached")
-        take(page, folder / "console.png", 750)
+        take(page, folder / "console.png", 760)
         page.get_by_role("listitem").filter(has_text="has expired").get_by_role(
             "button", name="Retry all"
         ).click()
         page.get_by_role("heading", name="7 tasks would run again").wait_for()
-        take(page, folder / "console-retry.png", 460)
+        take(page, folder / "console-retry.png", 490)
 
 
 if __name__ == "__main__":
