@@ -75,7 +75,6 @@ def test_what_the_node_refuses_is_a_failure_with_its_field(asking: Ask) -> None:
 def test_the_others_ask_what_they_are_called(asking: Ask) -> None:
     answers: dict[str, Any] = {
         "GET /v1/schedules": (200, {"schedules": [ROW], "stale": False}),
-        "GET /v1/schedules/nightly": (200, ROW),
         "POST /v1/schedules/nightly/pause": (200, {**ROW, "paused": True}),
         "POST /v1/schedules/nightly/resume": (200, ROW),
         "DELETE /v1/schedules/nightly": (200, {"name": "nightly", "deleted": True}),
@@ -83,7 +82,6 @@ def test_the_others_ask_what_they_are_called(asking: Ask) -> None:
     with serving(answers) as node:
         for words in (
             ("list",),
-            ("show", "nightly"),
             ("pause", "nightly"),
             ("resume", "nightly"),
             ("delete", "nightly"),
@@ -94,6 +92,15 @@ def test_the_others_ask_what_they_are_called(asking: Ask) -> None:
                 0,
                 answers[f"{node.asked[-1].method} {node.asked[-1].path.partition('?')[0]}"][1],
             )
+
+
+def test_show_adds_the_runs_if_the_node_can_tell_them(asking: Ask) -> None:
+    runs = {"last": [], "next": [ROW["next"]], "unreachable": [], "faults": {}}
+    answers: dict[str, Any] = {"GET /v1/schedules/nightly": (200, ROW)}
+    with serving(answers) as old:
+        assert asking(old, "show", "nightly") == (0, {**ROW, "runs": None})
+    with serving({**answers, "GET /v1/schedules/nightly/runs": (200, runs)}) as node:
+        assert asking(node, "show", "nightly") == (0, {**ROW, "runs": runs})
 
 
 def test_a_firing_by_hand_has_its_id_before_it_is_asked_for(asking: Ask) -> None:

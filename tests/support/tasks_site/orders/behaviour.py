@@ -9,8 +9,6 @@ from django.tasks import default_task_backend as backend
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.utils import timezone
 
-from oncekeeper.django import app
-
 from . import views
 from .models import Order
 from .signals import told
@@ -43,9 +41,6 @@ class Behaviour:
         )
         self.assertIn("raise OutOfStock(item)", error.traceback)
         self.assertEqual(told(result)[-1], "finished FAILED orders.views.OutOfStock")
-        app.client.handle(result.id).close("no cups any more")
-        closed = backend.get_result(result.id)
-        self.assertEqual((closed.status, closed.errors), ("FAILED", [error]))
 
     def test_a_task_gets_its_context_and_its_retries(self):
         result = self.ended(views.second_try.using(priority=3, queue_name="mail").enqueue("cups"))

@@ -8,6 +8,7 @@ from django.tasks.exceptions import TaskException
 from django.test import TestCase, override_settings
 
 from oncekeeper import InvalidHandler
+from oncekeeper.django import app
 from oncekeeper.django.backend import task_options
 from oncekeeper.django.models import OutboxTask
 from oncekeeper.django.testing import run_tasks
@@ -39,6 +40,12 @@ class InMemory(Behaviour, TestCase):
 
     def test_arguments_that_are_no_json_are_refused(self):
         self.assertRaises(TypeError, views.add.enqueue, object())
+
+    def test_a_failure_stays_as_it_is_when_it_is_closed(self):
+        result = self.ended(views.fail.enqueue("cups"))
+        self.assertEqual(app.client.handle(result.id).close("no cups any more"), "cancelled")
+        closed = backend.get_result(result.id)
+        self.assertEqual((closed.status, closed.errors), ("FAILED", result.errors))
 
     def test_a_refused_row_is_a_failure(self):
         result = views.add.enqueue(1)
