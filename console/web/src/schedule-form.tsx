@@ -93,6 +93,12 @@ export function ScheduleForm({ now, again }: { now: Schedule | null; again?: () 
   const isOvertaken = !isSaving && now?.revision !== opened?.revision;
   const queueOf = (handler: string) => handlers.find((one) => one.name === handler)?.queue;
 
+  // On a small screen, the wrong field may be far from the button.
+  useEffect(() => {
+    const first = FIELDS.find((name) => refused[name]);
+    if (first) document.getElementById(`schedule-${first}`)?.focus();
+  }, [refused]);
+
   const field = (name: Name) => ({
     id: `schedule-${name}`,
     value: typed[name],

@@ -20,7 +20,7 @@ export function Schedules() {
   const asked = useAsked(() => get<{ schedules: Schedule[] }>("v1/schedules"), "schedules", AGAIN_MS);
   const rows = asked.value?.schedules ?? [];
   return (
-    <section>
+    <section class="schedules">
       <header class="head">
         <h1>Schedules</h1>
         <div class="acts">
