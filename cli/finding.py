@@ -30,8 +30,9 @@ def search_text(words: list[str]) -> str:
 
 def found_tasks(api: Api, limit: int, after: str | None, **query: object) -> Page:
     """Returns up to ``limit`` tasks as one page."""
-    found: Page = {"tasks": [], "unreachable": []}
-    for page in _pages(api, limit, after, query):
+    pages = _pages(api, limit, after, query)
+    found = next(pages)
+    for page in pages:
         found = page | {
             "tasks": list({row["id"]: row for row in found["tasks"] + page["tasks"]}.values()),
             "unreachable": sorted({*found["unreachable"], *page["unreachable"]}),
