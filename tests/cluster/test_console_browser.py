@@ -55,7 +55,12 @@ def thank(whom: str) -> None:
     raise ValueError(f"no address for {whom}")
 """
 WHOM = "<img src=x onerror=alert(1)>"  # must stay text
-APP_OF_SHOP: dict[str, Any] = {"GET /v1/handlers": (200, {"app": "shop", "handlers": []})}
+NO_CHARTS = {"step_ms": 60_000, "steps": [], "queues": [], "handlers": [], "since": {}, "unreachable": []}
+NO_CHARTS["total"] = {"executed": 0, "failed": 0, "dead": 0}
+APP_OF_SHOP: dict[str, Any] = {
+    "GET /v1/handlers": (200, {"app": "shop", "handlers": []}),
+    "GET /v1/charts": (200, NO_CHARTS),
+}
 SCREENS = "tasks", "submit", "errors", "suspects", "queues", "schedules", "nodes", "activity", "people", ""
 SHOW = """(isShown) => {
   Object.defineProperty(document, 'hidden', { value: !isShown, configurable: true });

@@ -62,7 +62,7 @@ async def test_who_is_not_signed_in_gets_the_page_and_nothing_else() -> None:
         async with browser.get("/") as page:
             assert page.status == 200
             assert "script-src 'self'" in page.headers["Content-Security-Policy"]
-        reads = [path.format(id="5") for path in READS]
+        reads = [path.format(id="5", name="x") for path in READS]
         for path in (*reads, "/v1/me", "/v1/stream"):
             async with browser.get(path) as answer:
                 assert (path, answer.status) == (path, 401)
