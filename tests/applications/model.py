@@ -299,10 +299,13 @@ class _Model:
             lost = [run for run in runs if run.token in effects and self._is_in_doubt(run)]
             if effects and not (job.on_doubt == "rerun" and lost):
                 yield f"took effect, but is {task.state}"
-            if task.state == "dead":
+            if task.state == "dead" and task.did("close", "done"):
+                yield "was closed, and is still a dead letter"
+            elif task.state == "dead" or task.did("close", "done"):
                 yield from self._judge_death(task)
             elif not (
                 task.stays_cancelled(("done", "stopping", "unknown"), ("done",))
+                or task.did("close", "unknown")
                 or 0 < job.expires_s < 60
                 or (job.if_fails == "cancel" and (failed or any(other.revivals for other in before)))
             ):

@@ -54,6 +54,9 @@ class User:
     def retry(self, handle: Handle[Any]) -> None:
         self._act("retry", handle, handle.retry)
 
+    def close(self, handle: Handle[Any]) -> None:
+        self._act("close", handle, lambda: handle.close("rightly dead"))
+
     def reschedule(self, handle: Handle[Any], delay: float) -> None:
         self._act("reschedule", handle, lambda: handle.reschedule(delay=delay), delay=delay)
 

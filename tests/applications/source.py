@@ -50,6 +50,7 @@ ACTS = {
     "cancel": ["user.cancel({})"],
     "cancel, retry": ["user.cancel({})", "user.retry({})"],
     "retry": ["user.wait_for_end({})", "user.retry({})"],
+    "close": ["user.wait_for_end({})", "user.close({})"],
     "stop": ["user.wait_for_start({})", "user.cancel({}, running=True)"],
     "hasten": ["user.reschedule({}, delay=0.2)"],
     "postpone": ["user.reschedule({}, delay=86400)"],
