@@ -9,15 +9,25 @@ from collections.abc import Iterator
 from typing import Any
 
 from oncekeeper.cli.api import Api
-from oncekeeper.cli.output import CliError
+from oncekeeper.cli.output import BadUsage, CliError
 
 SEARCH_S = 10.0
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_FILTER = re.compile(r"(state|handler|queue|error|cause|since|until):(?=\S)")
 Page = dict[str, Any]
 
 
 def search_text(words: list[str]) -> str:
-    """Joins the words of a command line. One that has spaces stays one term, as the shell's quotes meant it."""
+    """Joins the words of a command line. One that has spaces stays one term, as the shell's quotes meant it.
+
+    Raises BadUsage for a filter of the console's search box. A node would look for an argument of that name."""
+    for word in words:
+        if named := _FILTER.match(word):
+            value = shlex.quote(word[named.end() :])
+            raise BadUsage(
+                f"to filter by {named[1]}, write --{named[1]} {value}; "
+                f"to search for an argument of that name, write {shlex.quote('.' + word)}"
+            )
 
     def term(word: str) -> str:
         if '"' in word or not re.search(r"\s", word):

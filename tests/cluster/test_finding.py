@@ -39,6 +39,10 @@ def test_a_task_is_found_by_its_argument_and_by_its_key(tmp_path: Path) -> None:
             assert listed("4711") == listed("order_id:4711") == listed("key:order-4711") == [done.id]
             assert listed("city:Bad Tölz", "shi") == sorted([done.id, later.id])
             assert listed("Tölz", "--state", "delayed") == [later.id]
+            refused = oncekeeper(tmp_path, "task", "list", "Tölz", "state:delayed", expect=2)["error"]
+            assert "write --state delayed;" in refused
+            assert refused.endswith("write .state:delayed")
+            assert listed(".state:delayed") == []
             (row,) = oncekeeper(tmp_path, "task", "list", "--state", "delayed")["tasks"]
             assert (row["key"], row["arguments"]) == (None, '{"order_id":47110,"city":"Bad Tölz"}')
             assert oncekeeper(tmp_path, "why", "order-4711")["id"] == done.id
