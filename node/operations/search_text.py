@@ -87,9 +87,10 @@ class _TextSearch:
                 hits = []
         following = None if scan.is_over else str(cursor)
         silent = self._silent
-        return TasksAnswer(
-            list(self._rows.values()), following, sorted(silent), faults_of(silent), self._searched(scan)
-        )
+        searched = self._searched(scan)
+        if scan.is_over and not (self._rows or wanted.after) and wanted.text.lower() != wanted.text.upper():
+            searched = Searched(None, f"{searched.summary} Only whole words match, and case matters.")
+        return TasksAnswer(list(self._rows.values()), following, sorted(silent), faults_of(silent), searched)
 
     def _searched(self, scan: Scan) -> Searched:
         if not scan.is_over:

@@ -186,3 +186,11 @@ async def test_the_newest_task_comes_first_in_whichever_partition(node: FakeNode
 )
 async def test_a_search_that_cannot_be_done_is_refused(call: Caller, query: str) -> None:
     assert (await call.get(f"/v1/tasks?{query}")).status == 400
+
+
+async def test_a_search_that_finds_nothing_says_how_words_match(call: Caller) -> None:
+    await call.post("/v1/tasks", task("Miller"))
+    for text, is_told in ("miller", True), ("Mill", True), ("Miller", False):
+        answer = (await call.get(f"/v1/tasks?text={text}")).body
+        assert len(answer["tasks"]) == (0 if is_told else 1)
+        assert ("Only whole words match, and case matters." in answer["searched"]["summary"]) == is_told
