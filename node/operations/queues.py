@@ -95,6 +95,8 @@ async def list_queues(node: NodeApi, local: bool = False, counts: bool = True) -
             waiting, running = max(waiting, in_memory[0], paused.get(name, 0)), max(running, in_memory[1])
         limits = shown_limit(name, node.ledger.limits.by_scope.get(f"queue:{name}"))
         row = QueueRow(name, False, None, None, handlers, limits, waiting, running, oldest.get(name))
+        if census.is_whole and not waiting:
+            row.oldest_ms_ago = None  # it was found some seconds ago, and that task has started since
         row.delayed = census.count(queue=name, state="delayed")
         row.dependent = census.count(queue=name, waits_for="tasks")
         row.known = name in known or waiting + running > 0

@@ -361,4 +361,6 @@ async def test_a_queue_tells_since_when_its_oldest_task_waits_that_was_never_beg
     node.reports = {partition: PartitionStatus(partition, 0, 1, waiting=1)}  # it has, and the task waits
     assert await oldest_ms(call) == pytest.approx(NOW_MS, abs=60_000)
     node.claim(node.join(), one(1))
+    (row,) = (await call.get("/v1/queues")).body["queues"]  # while the earlier answer is still kept
+    assert (row["waiting"], row["oldest_ms_ago"]) == (0, None)
     assert await oldest_ms(call) is None
