@@ -17,6 +17,7 @@ from oncekeeper.node.operations.delayed_tasks import places_of
 from oncekeeper.node.operations.lookup import state_in_log, state_of
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.text.words import in_state
 
 BRANCHES_MAX = 200
 """How many tasks and groups a tree shows. A chain may have thousands, and each costs a look into the log."""
@@ -50,7 +51,7 @@ def blocked_by(ledger: Ledger, batch: TaskBatch, forgotten: Container[TaskId]) -
         return ""
     awaited, failed = look_before(ledger, batch)
     if failed is not None and batch.if_fails in ("", "wait"):
-        return f"task {id_text(failed)}, which comes before it, is {state_of(ledger, failed)}"
+        return f"task {id_text(failed)}, which comes before it, is {in_state(state_of(ledger, failed))}"
     if awaited is not None and awaited in forgotten:
         return f"task {id_text(awaited)}, which comes before it, is a dead letter, and long forgotten by the ledger"
     return ""

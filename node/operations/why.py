@@ -412,6 +412,8 @@ def waits_for(awaited: Awaited | None) -> str:
     if awaited.first is None:
         return sentence
     first, state = id_text(awaited.first[0]), awaited.first[1]
+    if state in ("expired", "closed", "dead", "cancelled"):
+        sentence = f"It waits for task {name}{of}."  # the page of that task says "blocked", not "waiting"
     if state == "expired":
         return f"{sentence} The chain is blocked: task {first} has expired. {_AFTER_EXPIRY}"
     if state == "closed":

@@ -435,6 +435,16 @@ async def test_a_task_that_waits_for_a_failed_one_is_blocked_and_says_so(
     assert (await call.get("/v1/tasks/77777/tree")).status == 404
 
 
+async def test_the_row_of_a_blocked_task_calls_a_dead_letter_by_its_name(
+    node: FakeNode, call: Caller
+) -> None:
+    await call.post("/v1/tasks", TASK)
+    await call.post("/v1/tasks", TASK | {"after": ["1"]})
+    node.settle(node.join(), one(1), Result.DEAD)
+    (row,) = (await call.get("/v1/tasks?state=blocked")).body["tasks"]
+    assert row["error"] == "task 1, which comes before it, is a dead letter"
+
+
 async def test_why_advises_no_retry_of_an_expired_task(node: FakeNode, call: Caller) -> None:
     await call.post("/v1/tasks", TASK)
     for before in "12":
@@ -454,7 +464,7 @@ async def test_why_names_the_task_that_a_whole_chain_waits_for(node: FakeNode, c
     )
     await call.post("/v1/tasks/2/cancel", {})
     assert (await call.get("/v1/tasks/4/why")).body["story"][-1] == (
-        "It waits for task 3, which is waiting. The chain is blocked: task 2 is cancelled. "
+        "It waits for task 3. The chain is blocked: task 2 is cancelled. "
         "It goes on after `oncekeeper task retry 2`."
     )
 
