@@ -318,4 +318,5 @@ async def _in_thread(ask: Callable[[], R]) -> R:
 
 def program() -> str:
     """Returns the name of this program, which is shown to people as a task's submitter."""
-    return (os.path.basename(sys.argv[0]) if sys.argv else "") or "python"
+    name = os.path.basename(sys.argv[0]) if sys.argv else ""
+    return "python" if name in ("", "-c") else name  # "-c" would pass for a worker of an older release

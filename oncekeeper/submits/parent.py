@@ -67,5 +67,5 @@ def parent_of(submitted_by: str, cluster_id: str) -> TaskId | None:
 
 def hides_parent(submitted_by: str) -> bool:
     """Whether a worker may have submitted the task without naming the parent, as those of older releases do. A
-    worker is started by ``python -c``, so the name of its program is "-c"."""
+    worker is started by ``python -c``, and those releases call such a program "-c"."""
     return submitted_by.endswith(" -c") and not submitted_by.startswith(("task ", OUTBOX))

@@ -9,6 +9,7 @@ import pytest
 from oncekeeper.cli.task_graph import graph_lines
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
+from oncekeeper.handle import program
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.model import Attempt, Ending
@@ -147,6 +148,14 @@ async def test_it_says_when_a_worker_of_an_older_release_has_submitted(node: Fak
         (gap,) = (await graph_of(call, task))["gaps"]
         assert "older release" in gap
     assert (await graph_of(call, 3))["gaps"] == []
+
+
+async def test_a_script_of_this_release_is_not_taken_for_an_older_worker(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.argv", ["-c"])
+    put(node, "script", 1, by=f"host:1 {program()}", submitted_ms=NOW_MS)
+    assert (await graph_of(call, 1))["gaps"] == []
 
 
 async def test_it_says_that_a_running_task_may_hold_submits_back(node: FakeNode, call: Caller) -> None:
