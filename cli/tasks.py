@@ -191,7 +191,8 @@ def close(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Close dead letters for good. They count as cancelled, and cannot be retried."""
+    """Close dead letters for good. They count as cancelled, and cannot be retried. Tasks that they block
+    will never run."""
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:

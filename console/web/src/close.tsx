@@ -4,7 +4,7 @@ import { counted } from "./format";
 import { Act } from "./parts";
 import { many, reason as reasonOf, tell } from "./state";
 
-export const FOR_GOOD = "Closed dead letters count as cancelled, and cannot be retried.";
+export const FOR_GOOD = "Closed dead letters count as cancelled, and cannot be retried. Tasks that they block will never run.";
 
 export function ReasonInput({ value, set }: { value: string; set: (text: string) => void }) {
   return (
