@@ -474,8 +474,8 @@ async def test_why_names_the_task_that_a_whole_chain_waits_for(node: FakeNode, c
     ("/v1/tasks?limit=1&limit=2", None, "limit: was given more than once"),
     ("/v1/tasks?state=lost", None, "state: must be one of blocked, cancelled, dead, delayed, executed, paused, "
      "retrying, running, suspect, waiting, not 'lost'"),
-    ("/v1/tasks?colour=red", None, "colour: unknown parameter; this path takes: after, cause, due_before, error, "
-     "handler, limit, local, queue, since, state, uncopied, until"),
+    ("/v1/tasks?colour=red", None, "colour: unknown parameter; this path takes: after, arguments, cause, "
+     "due_before, error, handler, key, limit, local, queue, since, state, text, uncopied, until"),
     ("/v1/tasks/1/cancel", {"by": "\u202eann"}, "by: must have at most 200 printable characters"),
     ("/v1/tasks/1/cancel", {"by": 5}, "by: expected str, got int"),
     ("/v1/tasks/1/reschedule", {}, "due: missing"),
