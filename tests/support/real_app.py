@@ -10,7 +10,7 @@ import os
 import time
 from pathlib import Path
 
-from oncekeeper import App, Found, Retry, current_task
+from oncekeeper import App, Found, GiveUp, Retry, current_task
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.chaos.workload.traps import node_pid
 from oncekeeper.dedup.ids import TaskId
@@ -124,6 +124,18 @@ def falters(name: str, again_s: float) -> None:
     if current_task().attempt == 1:
         raise Retry(after=again_s)
     effect(name, "")
+
+
+@app.task(on_doubt="check", ttr=600)
+def spoilt(name: str) -> None:
+    if not (HOME / "released" / "spoilt").exists():
+        raise GiveUp("not mended yet")
+    effect(name, "")
+
+
+@spoilt.check
+def was_spoilt(name: str) -> bool:
+    return has_effect()
 
 
 @app.task(on_doubt="hold", ttr=600)
