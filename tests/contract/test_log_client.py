@@ -281,7 +281,7 @@ def test_a_refusal_names_the_field(start: Start, token: None) -> None:
     with pytest.raises(InvalidTask) as caught:
         Client(start(route).url).submit("shop.none", {})
     assert caught.value.field == "handler"
-    assert str(caught.value).count("handler") == 1
+    assert str(caught.value).count("handler:") == 1
 
 
 def test_an_unreachable_cluster_says_which_addresses_were_tried(token: None) -> None:
