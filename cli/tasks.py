@@ -213,6 +213,8 @@ def _steer_cause(
     """Retries or closes all dead letters of a cause."""
     api = connect(cluster)
     ids = _dead_of(api, cause)
+    if not ids and not json:
+        note(f"no dead letter has the cause {cause!r}; `oncekeeper errors` lists the causes")
     if dry_run:
         tell({"ids": ids}, json, f"{counted(len(ids), 'dead letter')} would {would}")
         return DONE
@@ -312,7 +314,7 @@ def list_tasks(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Find tasks. The newest come first; delayed ones are in the order of their due times."""
+    """Find tasks. Of those that have ended, the newest come first; delayed ones are sorted by their due times."""
     wanted = state and ASKED_AS.get(state, str(state))
     if limit < 1:
         raise BadUsage(f"limit={limit} must be at least 1")

@@ -224,19 +224,12 @@ class _Graph:
         return "blocked" if self._is_blocked(own) else "paused" if ledger.paused(own.queue) else state
 
     def _is_blocked(self, own: Related | None) -> bool:
-        """Whether the first task of the chain for which this one waits has failed."""
-        for _ in range(BOXES_MAX):
-            if own is None or not own.after:
-                break
-            head = TaskBatch(
-                handler=own.handler, ids=own.ids, bodies=(), after=own.after, if_fails=own.if_fails
-            )
-            if (awaited := look_before(self._node.ledger, head).awaited) is None:
-                break
-            if state_of(self._node.ledger, awaited) in ("dead", "cancelled"):
-                return True
-            own = self._message_about(awaited)
-        return False
+        """Whether the task for which this one waits has failed."""
+        if own is None or not own.after:
+            return False
+        head = TaskBatch(handler=own.handler, ids=own.ids, bodies=(), after=own.after, if_fails=own.if_fails)
+        awaited = look_before(self._node.ledger, head).awaited
+        return awaited is not None and state_of(self._node.ledger, awaited) in ("dead", "cancelled")
 
     def gaps(self) -> Iterator[str]:
         if self._is_cut:

@@ -41,10 +41,10 @@ def shown_state(facts: Facts) -> str:
     """Returns the state as people see it, with "paused", "blocked" and "retrying" as states of their own."""
     if facts.state == "delayed" and facts.standing.why == "retry":
         return "retrying"
-    if facts.state == "waiting" and (before := facts.before) is not None:
-        first = before.state if before.first is None else before.first[1]
-        if first in ("dead", "cancelled", "closed", "expired", "forgotten"):
-            return "blocked"
+    # As in lists and counts, only the task right behind the failed one is blocked. Later ones are waiting.
+    before = facts.before.state if facts.state == "waiting" and facts.before is not None else ""
+    if before in ("dead", "cancelled", "closed", "expired", "forgotten"):
+        return "blocked"
     return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
 
 

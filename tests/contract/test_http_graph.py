@@ -59,7 +59,7 @@ async def test_a_large_group_is_one_box_and_a_task_in_it_has_its_own(node: FakeN
     assert {box["handlers"][0]: box["examples"] or box["states"] for box in boxes[1:]} == {
         "part": {"executed": "2", "waiting": "12", "dead": "50"},
         "join": {"blocked": 1},
-        "last": {"blocked": 1},
+        "last": {"waiting": 1},  # as in lists: only the task right behind the failed one is blocked
     }
 
 

@@ -32,6 +32,11 @@ SHORT: dict[str, tuple[Facts, list[str]]] = {
         facts("waiting", NEW, before=Awaited(16, "dead", 0, 1)),
         ["Task 16 is a dead letter. It goes on after `oncekeeper task retry 16`; or cancel it."],
     ),
+    "waiting": (
+        facts("waiting", NEW, before=Awaited(16, "waiting", 0, 1, (15, "dead")), queue=""),
+        ["It waits for task 16. The chain is blocked: task 15 is a dead letter. "
+         "It goes on after `oncekeeper task retry 15`."],
+    ),
     "delayed: it is due in 2 hours": (
         facts("delayed", NEW, due_ms=T0 + 7_800_000, due_in_ms=7_200_000),
         ["To run it now: oncekeeper task reschedule 17 --delay 0s"],
