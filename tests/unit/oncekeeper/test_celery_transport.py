@@ -127,7 +127,7 @@ def test_a_message_that_is_too_large_is_refused_when_it_is_sent(app: Celery):
 @pytest.mark.parametrize(
     ("act", "named"),
     [
-        (lambda app: app.control.inspect().stats(), "command 'stats'"),
+        (lambda app: app.control.inspect().scheduled(), "command 'scheduled'"),
         (lambda app: app.control.shutdown(), "command 'shutdown'"),
         (lambda app: app.control.revoke_by_stamped_headers({"a": 1}), "command 'revoke_by_stamped_headers'"),
         (lambda app: app.control.revoke("a", terminate=True, signal="HUP"), "signal='HUP'"),

@@ -15,11 +15,11 @@ from oncekeeper.log.port import ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch, encode_task
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
-from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings, TaskState
 
-RETRIED = SimpleNamespace(state="waiting", why="retry")
-REVIVED = SimpleNamespace(state="waiting", why="revived")
-DEAD = SimpleNamespace(state="dead", why="")
+RETRIED = TaskState("waiting", why="retry")
+REVIVED = TaskState("waiting", why="revived")
+DEAD = TaskState("dead", why="")
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,13 @@ DEAD = SimpleNamespace(state="dead", why="")
     ],
 )
 def test_a_parked_task_is_judged_after_the_ledger_has_caught_up(
-    old: SimpleNamespace, new: SimpleNamespace, barriers: list[bool], leads: bool, is_appended: bool
+    old: TaskState, new: TaskState, barriers: list[bool], leads: bool, is_appended: bool
 ) -> None:
     log, ids = MemoryLog(), ids_of([7])
     message = encode_task(TaskBatch(queue="default", handler="pay", ids=ids, bodies=(b"{}",)))
     log.park([ParkedTask("dead", 7, message, "why", 1)])
-    ledger, answers = SimpleNamespace(describe=lambda _: old), iter(barriers)
+    ledger = SimpleNamespace(describe=lambda _: old, now_ms=0, settings=LedgerSettings())
+    answers = iter(barriers)
 
     async def barrier() -> bool:
         if has_caught_up := next(answers):
