@@ -285,7 +285,8 @@ class TaskLog(Protocol):
         ...
 
     def park(self, tasks: Sequence[ParkedTask]) -> None:
-        """Parks tasks durably. A task of the same kind and id that is parked already is replaced."""
+        """Parks tasks durably. A task of the same kind and id that is parked already is replaced, and gets
+        the last place."""
         ...
 
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:

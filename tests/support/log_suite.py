@@ -65,8 +65,6 @@ class Traits(msgspec.Struct, frozen=True):
     """Rows are read as they were appended. Kafka stores tasks one by one, and cuts where the bounds are."""
     finds_committed: bool = True
     """A task is found also below the committed position. Kafka has no index: what is done is not searched."""
-    places_stay: bool = True
-    """A task that is parked again keeps its place. On Kafka it stands behind the others then."""
 
 
 @pytest.fixture
@@ -327,10 +325,9 @@ def test_offsets_are_not_reused_after_retention(log: TaskLog) -> None:
     assert fetched.base == 64
 
 
-def test_what_is_parked_is_paged_found_replaced_and_dropped(log: TaskLog, traits: Traits) -> None:
+def test_what_is_parked_is_paged_found_replaced_and_dropped(log: TaskLog) -> None:
     def page(kind: str) -> list[int | bytes]:
-        found = [task.id for _, task in log.parked(kind, 0, 10)]
-        return found if traits.places_stay else sorted(found, key=str)
+        return [task.id for _, task in log.parked(kind, 0, 10)]
 
     dead = [ParkedTask("dead", n, b"m%d" % n, "why", n) for n in range(1, 6)]
     log.park(
@@ -348,9 +345,9 @@ def test_what_is_parked_is_paged_found_replaced_and_dropped(log: TaskLog, traits
     }
     log.park([ParkedTask("dead", 3, b"new", "again", 7)])
     assert [a.reason for a in log.find_parked(Ids(((3, 1),))) if a.kind == "dead"] == ["again"]
-    assert page("dead") == [1, 2, 3, 4, 5, b"k" * 16]
+    assert page("dead") == [1, 2, 4, 5, b"k" * 16, 3], "lists show the newest first by this order"
     log.drop_parked([*dead[:3], ParkedTask("dead", b"k" * 16, b"k", "why", 0)])
-    assert page("dead") == [3, 4, 5], "3 was parked anew meanwhile"
+    assert page("dead") == [4, 5, 3], "3 was parked anew meanwhile"
     log.drop_parked(log.find_parked(Ids(((3, 1),)))[:1])
     assert page("dead") == [4, 5]
     assert page("suspect") == [3]

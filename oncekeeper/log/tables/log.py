@@ -435,12 +435,15 @@ class TableLog:
     def park(self, tasks: Sequence[ParkedTask]) -> None:
         if not tasks:
             return
+        rows = [self._parked_row(task) for task in seal_parked(self.ring, tasks)]
         with self._write() as database:
+            # A task that is parked again gets a new place, so that places stay in the order of the times.
+            database.executemany("DELETE FROM aside WHERE id = ? AND kind = ?", [row[:2] for row in rows])
             database.executemany(
                 "INSERT INTO aside (id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?)"
                 " ON CONFLICT (id, kind) DO UPDATE"
                 " SET message = excluded.message, reason = excluded.reason, at_ms = excluded.at_ms",
-                [self._parked_row(task) for task in seal_parked(self.ring, tasks)],
+                rows,
             )
 
     def parked(self, kind: str, after: int, limit: int) -> list[tuple[int, ParkedTask]]:
