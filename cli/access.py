@@ -18,21 +18,41 @@ from oncekeeper.connection.discovery import (
     CLUSTER_VARIABLE,
     ROLES,
     TOKEN_VARIABLE,
+    WORKER,
     find_cluster,
     inline_ca,
+    role_text,
     role_token,
 )
+from oncekeeper.message.envelope import NAME
 
 access_app = Typer(no_args_is_help=True)
 NameArgument = Annotated[str, Argument(help="A person or program, such as ann, or ci.")]
+QueuesOption = Annotated[
+    str | None, Option(help="Limit the role worker to these queues, such as mail,video.", show_default=False)
+]
+
+
+def _queues(role: str, given: str | None) -> list[str]:
+    """Returns the names in ``--queues``. Raises BadUsage, also for an empty text: that would allow all queues."""
+    if given is None:
+        return []
+    if role != WORKER:
+        raise BadUsage(f"--queues is only for the role {WORKER}, not for {role}")
+    names = [name.strip() for name in given.split(",")]
+    for name in names:
+        if not NAME.fullmatch(name):
+            raise BadUsage(f"--queues has the name {name!r}, but each must match {NAME.pattern}")
+    return names
 
 
 @access_app.command("add")
 def add(
     name: NameArgument,
     role: Annotated[
-        str, Option(help="What it may do: view, operate, admin, submit, pull, deploy, or metrics.")
+        str, Option(help="What it may do: view, operate, admin, submit, pull, worker, deploy, or metrics.")
     ] = "operate",
+    queues: QueuesOption = None,
     days: Annotated[int, Option(min=0, help="The key expires after this many days; 0: never.")] = 0,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -42,10 +62,12 @@ def add(
     People sign in to the web console with the key. Programs read it from ONCEKEEPER_TOKEN.
     """
     end = {"expires": (datetime.now(UTC) + timedelta(days=days)).isoformat()} if days else {}
-    made = connect(cluster).put(f"/v1/access/{quoted(name)}", role=role, **end)
+    only = {"queues": names} if (names := _queues(role, queues)) else {}  # older nodes refuse the field
+    made = connect(cluster).put(f"/v1/access/{quoted(name)}", role=role, **end, **only)
     tell(made, json, made["key"])
     if not json:
-        note(f"{name} may {role}. The key is stored nowhere: give it to {name} now.")
+        may = "run a worker" if role == WORKER else role
+        note(f"{name} may {may}. The key is stored nowhere: give it to {name} now.")
 
 
 @access_app.command("list")
@@ -55,7 +77,10 @@ def list_access(cluster: ClusterOption = None, json: JsonOption = False) -> None
     if json:
         print_json(answer)
         return
-    rows = [(row["name"], row["role"], row["by"], row["expires"] or "never") for row in answer["access"]]
+    rows = [
+        (row["name"], role_text(row["role"], row.get("queues", ())), row["by"], row["expires"] or "never")
+        for row in answer["access"]
+    ]
     print_table(("name", "role", "added by", "ends"), rows)
 
 
@@ -67,7 +92,8 @@ def remove(name: NameArgument, cluster: ClusterOption = None, json: JsonOption =
 
 
 def token(
-    role: Annotated[str, Argument(help="metrics, submit, pull, view, operate, or deploy.")],
+    role: Annotated[str, Argument(help="metrics, submit, pull, worker, view, operate, or deploy.")],
+    queues: QueuesOption = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -76,25 +102,29 @@ def token(
     metrics: only metrics. submit: submit tasks, and read their results. pull: run tasks of handlers with
     kind="pulled", and say how they ended. view: see everything, and change nothing.
     operate: also cancel, retry, rule on suspects, and change queues and schedules.
-    deploy: deploy code that is signed with an accepted key.
+    deploy: deploy code that is signed with an accepted key. worker: run `oncekeeper worker`.
     """
     if role not in ROLES:
         raise BadUsage(f"role={role} must be one of {', '.join(ROLES)}")
-    made = role_token(find_cluster(cluster).token, role)
+    made = role_token(find_cluster(cluster).token, role, _queues(role, queues))
     tell({"role": role, "token": made}, json, made)
 
 
 def environment(
-    role: Annotated[str, Option(help="What it may do: submit, pull, view, operate, or deploy.")] = "submit",
+    role: Annotated[
+        str, Option(help="What it may do: submit, pull, worker, view, operate, or deploy.")
+    ] = "submit",
+    queues: QueuesOption = None,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
     """Print the variables that a program on another machine, or under another account, needs to submit tasks."""
-    roles = ("submit", "pull", "view", "operate", "deploy")
+    roles = ("submit", "pull", WORKER, "view", "operate", "deploy")
     if role not in roles:
         raise BadUsage(f"role={role} must be one of {', '.join(roles)}")
     found = find_cluster(cluster)
-    variables = {CLUSTER_VARIABLE: ",".join(found.urls), TOKEN_VARIABLE: role_token(found.token, role)}
+    made = role_token(found.token, role, _queues(role, queues))
+    variables = {CLUSTER_VARIABLE: ",".join(found.urls), TOKEN_VARIABLE: made}
     if found.ca:
         variables[CA_VARIABLE] = inline_ca(found.ca)
     if json:

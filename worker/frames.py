@@ -42,6 +42,9 @@ class Spec(msgspec.Struct, frozen=True):
     has_cpu_workers: bool = True  # otherwise CPU handlers run on threads
     node: str = ""  # the node's name
     is_first: bool = False  # one I/O process of each node has this
+    is_remote: bool = (
+        False  # it belongs to a remote worker, so it reaches the task log only through the nodes
+    )
     journal: str = ""
     fd: int = -1  # the worker's end of the socket pair
 

@@ -8,19 +8,24 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from oncekeeper.connection.discovery import role_and_queues
+from oncekeeper.message.envelope import NAME
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.node.http.requests import ROLE, WHO, ActBody, EpochMs
+from oncekeeper.node.http.requests import QUEUES, ROLE, WHO, ActBody, EpochMs
 from oncekeeper.node.http.schedules import DeleteQuery
 from oncekeeper.node.operations.access import give_access, take_access
 from oncekeeper.node.operations.texts import when
 
-Role = Literal["metrics", "submit", "pull", "view", "operate", "deploy", "admin"]
+Role = Literal["metrics", "submit", "pull", "view", "operate", "deploy", "worker", "admin"]
+Queues = Annotated[list[str], Meta(description="of the role `worker`: its queues; empty: all")]
+QueueName = Annotated[str, Meta(pattern=f"^{NAME.pattern}$(?!\\n)")]
 
 
 class AccessRow(msgspec.Struct):
     name: str
     role: str
+    queues: Queues
     by: str
     expires: str | None
     is_over: bool
@@ -43,7 +48,8 @@ async def get_access(node: NodeApi) -> AccessAnswer:
     rows = [
         AccessRow(
             name=name,
-            role=each.role,
+            role=role,
+            queues=sorted(queues),
             by=each.by,
             expires=when(each.expires_ms),
             is_over=0 < each.expires_ms <= now_ms,
@@ -51,12 +57,16 @@ async def get_access(node: NodeApi) -> AccessAnswer:
             revision=each.revision,
         )
         for name, each in sorted(ledger.access.items())
+        for role, queues in [role_and_queues(each.role)]
     ]
     return AccessAnswer(rows, stale=not is_fresh)
 
 
 class AccessBody(ActBody, kw_only=True):
     role: Role
+    queues: Annotated[
+        list[QueueName], Meta(max_length=1000, description="limits the role `worker` to these queues")
+    ] = msgspec.field(default_factory=list)
     expires: EpochMs = msgspec.field(default_factory=EpochMs)
 
 
@@ -71,9 +81,8 @@ async def put_access(node: NodeApi, name: str, body: AccessBody) -> KeyAnswer:
 
     An existing name gets the new role and a new key, and its former key becomes invalid.
     """
-    return KeyAnswer(
-        name, body.role, await give_access(node, name, body.role, int(body.expires), body.name())
-    )
+    key = await give_access(node, name, body.role, body.queues, int(body.expires), body.name())
+    return KeyAnswer(name, body.role, key)
 
 
 class Removed(msgspec.Struct):
@@ -93,9 +102,11 @@ class WhoAnswer(msgspec.Struct):
     name: Annotated[str, Meta(description="empty: the token is the cluster's, or that of a role")]
     role: str
     revision: int
+    queues: Queues
 
 
 async def get_me(node: NodeApi, request: web.Request) -> WhoAnswer:
     """Whose token this is"""
     name = request[WHO]
-    return WhoAnswer(name, request[ROLE], node.ledger.access[name].revision if name else 0)
+    revision = node.ledger.access[name].revision if name else 0
+    return WhoAnswer(name, request[ROLE], revision, sorted(request[QUEUES]))

@@ -34,6 +34,8 @@ REFUSED: web.AppKey[Counter[str]] = web.AppKey("refused")
 """TLS connections to the HTTP API that were refused, by reason."""
 BLOCKS: web.AppKey[IdBlocks] = web.AppKey("blocks")
 ROLE = web.RequestKey("role", str)
+QUEUES: web.RequestKey[frozenset[str]] = web.RequestKey("queues")
+"""The queues whose tasks a worker with this request's token may run; empty: all."""
 WHO = web.RequestKey("who", str)
 """The person or program whose key came with the request; "" if it was another token."""
 BODY_BYTES_MAX = 64 * 1024 * 1024  # of one request, which may submit many tasks

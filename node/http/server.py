@@ -22,7 +22,7 @@ from functools import cache
 
 from aiohttp import web
 
-from oncekeeper.connection.discovery import ROLES, role_token
+from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
@@ -35,6 +35,7 @@ from oncekeeper.node.http.graph import RELATED
 from oncekeeper.node.http.requests import (
     BLOCKS,
     HEALTH,
+    QUEUES,
     REFUSED,
     ROLE,
     WHO,
@@ -71,6 +72,7 @@ class HttpServer:
         """``also_hosts``: other names under which clients reach this node (a proxy, a container's name)."""
         self._tls = tls
         self._node = node
+        self._token = token
         # Bytes, because compare_digest refuses text beyond ASCII with an error of its own.
         self._roles = {ADMIN: token.encode()} | {role: role_token(token, role).encode() for role in ROLES}
         self._address = address
@@ -150,7 +152,8 @@ class HttpServer:
             self._check_host(request.headers.get("Host", ""))
             request[WHO] = ""
             if request.path != HEALTH:
-                request[WHO], request[ROLE] = self._holder_of(request.headers.get("Authorization", ""))
+                request[WHO], role = self._holder_of(request.headers.get("Authorization", ""))
+                request[ROLE], request[QUEUES] = role_and_queues(role)
                 if self._listener is not None:
                     self._listener.proven(request.transport)
             return await handler(request)
@@ -167,7 +170,8 @@ class HttpServer:
         raise ApiError(400, f"Host: {quoted(name)} is not a name of this node", "Host")
 
     def _holder_of(self, authorization: str) -> tuple[str, str]:
-        """Returns the person or program that has this token, and its role. The tokens of roles belong to nobody."""
+        """Returns the person or program that has this token, and its role with its queues (``role_text``). The
+        tokens of roles belong to nobody."""
         scheme, _, given = authorization.partition(" ")
         text = given.strip()
         if scheme.lower() == "bearer":
@@ -175,10 +179,15 @@ class HttpServer:
             for role, right in self._roles.items():
                 if hmac.compare_digest(token, right):
                     return "", role
+            if text.startswith(f"{WORKER}/") and text.isascii():
+                role = text.rpartition("/")[0]
+                right = role_token(self._token, *role_and_queues(role)).encode()
+                if hmac.compare_digest(token, right):
+                    return "", role
             access = self._node.ledger.access
             if name := holder_of(access, text, wall_ms()):
                 return name, access[name].role
-            if "." in text and not self._node.takes_work:
+            if "." in text and "/" not in text and not self._node.takes_work:
                 # It may be the key of somebody whom this node does not know yet, because it has just started.
                 raise Unavailable("this node does not know yet who may use the cluster: ask another one")
         raise ApiError(

@@ -9,11 +9,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
+from oncekeeper.connection.discovery import WORKER, role_text
 from oncekeeper.node.api import ApiError, LedgerAndLog, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.ledger_version import await_version
+from oncekeeper.raft.ledger.access import QUEUES_SINCE
 from oncekeeper.raft.ledger.commands import PutAccess
 from oncekeeper.raft.ledger.state import Access
 
@@ -32,13 +34,20 @@ def holder_of(access: Mapping[str, Access], key: str, now_ms: int) -> str:
     return name if hmac.compare_digest(known.digest, _digest(key)) else ""
 
 
-async def give_access(node: LedgerAndLog, name: str, role: str, expires_ms: int, by: str) -> str:
+async def give_access(
+    node: LedgerAndLog, name: str, role: str, queues: Collection[str], expires_ms: int, by: str
+) -> str:
     """Returns the new key of a person or program. A former key is not valid any more.
 
-    Raises ApiError as ``propose_all`` does."""
+    Raises ApiError 400 if the role cannot have queues, and as ``propose_all`` does."""
+    if queues and role != WORKER:
+        raise ApiError(400, f"queues: only the role {WORKER} can be limited to queues, not {role}", "queues")
     await await_version(node, ACCESS_SINCE, _WHAT)
+    if queues:
+        await await_version(node, QUEUES_SINCE, "a key for some queues", "queues")
     key = f"{name}.{secrets.token_urlsafe(32)}"
-    await propose_one(node, PutAccess(name, role, _digest(key), expires_ms, by), "the change")
+    put = PutAccess(name, role_text(role, queues), _digest(key), expires_ms, by)
+    await propose_one(node, put, "the change")
     return key
 
 

@@ -35,6 +35,7 @@ class PoolSettings(msgspec.Struct, frozen=True):
     umask: int = -1  # of the processes; -1: the node's own
     program: str = ""  # runs in place of the worker in Python; relative to the application's folder
     node: str = ""  # the node's name, which workers tell the application
+    is_remote: bool = False  # whether the pools are those of a remote worker
 
     def __post_init__(self) -> None:
         for name, low, high in (

@@ -107,6 +107,7 @@ class WorkerPools:
             umask=settings.umask,
             program=settings.program,
             node=settings.node,
+            is_remote=settings.is_remote,
         )
         self._supervisor = WorkerSupervisor(
             spec, settings, work_dir, incarnation, self._take_hello, self._take_reports, self._take_dead, on_event

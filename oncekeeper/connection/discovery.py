@@ -6,7 +6,7 @@ import base64
 import hashlib
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -90,6 +90,7 @@ def http_token(secret: bytes) -> str:
     return hashlib.blake2b(secret, digest_size=32, person=b"oncekeeper-http").hexdigest()
 
 
+WORKER = "worker"
 ROLES = {
     "metrics": ("metrics",),
     "submit": ("submit",),
@@ -97,13 +98,29 @@ ROLES = {
     "view": ("view", "metrics"),
     "operate": ("operate", "submit", "view", "metrics"),
     "deploy": ("deploy",),
+    WORKER: (WORKER,),
 }
 """What the token of each role may do. The cluster's own token may do everything."""
 
 
-def role_token(token: str, role: str) -> str:
-    """Returns the token of a role. The cluster's own token, from which it is made, cannot be computed from it."""
-    return hashlib.blake2b(role.encode(), key=token.encode()[:64], digest_size=32).hexdigest()
+def role_token(token: str, role: str, queues: Collection[str] = ()) -> str:
+    """Returns the token of a role. The cluster's own token, from which it is made, cannot be computed from it.
+
+    A token for some ``queues`` begins with their names. The digest covers them, so its holder cannot add one."""
+    text = role_text(role, queues)
+    digest = hashlib.blake2b(text.encode(), key=token.encode()[:64], digest_size=32).hexdigest()
+    return f"{text}/{digest}" if queues else digest
+
+
+def role_text(role: str, queues: Collection[str]) -> str:
+    """Returns a role and its queues as one text, such as ``worker/mail,video``. No name has a slash or a comma."""
+    return f"{role}/{','.join(sorted(set(queues)))}" if queues else role
+
+
+def role_and_queues(text: str) -> tuple[str, frozenset[str]]:
+    """Reads what ``role_text`` returns."""
+    role, _, queues = text.partition("/")
+    return role, frozenset(queues.split(",") if queues else ())
 
 
 def find_cluster(

@@ -12,6 +12,9 @@ from oncekeeper.raft.ledger.state import Access, LedgerState, check_name, check_
 
 ACCESS_MAX = 1000
 ROLE_CHARS_MAX = 40
+QUEUES_SINCE = 6
+"""From this version on, a role may be long enough to name the queues of a worker."""
+ROLE_WITH_QUEUES_CHARS_MAX = 2000
 DIGEST_BYTES = 32
 
 
@@ -21,7 +24,8 @@ def put_access(state: LedgerState, command: PutAccess) -> Done:
     if not command.role:
         state.access.pop(command.name, None)
         return Done()
-    check_text("role", command.role, ROLE_CHARS_MAX)
+    chars_max = ROLE_WITH_QUEUES_CHARS_MAX if state.version >= QUEUES_SINCE else ROLE_CHARS_MAX
+    check_text("role", command.role, chars_max)
     check_number("expires_ms", command.expires_ms, 0, 2**63 - 1)
     if len(command.digest) != DIGEST_BYTES:
         reject(f"digest has {len(command.digest)} bytes, and must have {DIGEST_BYTES}")

@@ -86,6 +86,36 @@ async def test_a_role_may_do_what_the_table_of_routes_says(
         assert answer.status != 401
 
 
+async def test_the_holder_of_a_workers_token_cannot_change_its_queues(call: Caller) -> None:
+    token = role_token(TOKEN, "worker", ["video", "a.b:c"])
+    me = {"name": "", "role": "worker", "revision": 0, "queues": ["a.b:c", "video"]}
+    assert (await call.get("/v1/me", token=token)).body == me
+    assert (await call.get("/v1/me", token=role_token(TOKEN, "worker"))).body == me | {"queues": []}
+    digest = token.rpartition("/")[2]
+    for front in (
+        "",
+        "worker/",
+        "worker//",
+        "worker/video/",
+        "worker/a.b:c,mail,video/",
+        "admin/a.b:c,video/",
+    ):
+        assert (await call.get("/v1/me", token=front + digest)).status == 401, front
+
+
+async def test_a_workers_key_keeps_its_queues(node: FakeNode, call: Caller) -> None:
+    for version in range(2, 7):
+        node.apply(RaiseVersion(version, ()))
+    queues = [f"queue.{number}" for number in range(10)]
+    key = (await call.ask("PUT", "/v1/access/pool", json={"role": "worker", "queues": queues})).body["key"]
+    me = (await call.get("/v1/me", token=key)).body
+    (row,) = (await call.get("/v1/access")).body["access"]
+    assert (me["role"], me["queues"]) == (row["role"], row["queues"]) == ("worker", queues)
+    for role, wrong in (("view", "mail"), ("worker", "a,b"), ("worker", ""), ("worker", "a\n")):
+        answer = await call.ask("PUT", "/v1/access/pool", json={"role": role, "queues": [wrong]})
+        assert (answer.status, answer.body["field"][:6]) == (400, "queues")
+
+
 async def test_a_person_has_a_key_with_a_role_and_is_the_author_of_what_it_does(
     node: FakeNode, call: Caller
 ) -> None:

@@ -96,6 +96,10 @@ def test_a_token_of_a_role_is_another_one(asking):
         code, said, _ = asking("token", "view", nodes=[node])
         assert (code, said["role"], len(said["token"])) == (0, "view", 64)
         assert asking("token", "root", nodes=[node])[0] == 2
+        code, said, _ = asking("token", "worker", "--queues", "video, mail", nodes=[node])
+        assert (code, said["token"][:-64]) == (0, "worker/mail,video/")
+        for role, queues in (("view", "mail"), ("worker", ""), ("worker", "a/b")):
+            assert asking("token", role, "--queues", queues, nodes=[node])[0] == 2
 
 
 def test_it_says_which_release_is_installed(capsys):

@@ -66,6 +66,15 @@ def test_who_may_use_the_cluster_is_kept_in_snapshots_until_it_is_taken_away() -
     assert driver.ledger.access == {}
 
 
+def test_a_role_may_be_long_only_from_version_6_on() -> None:
+    driver = Driver()
+    pool = PutAccess("pool", "worker/" + "q" * 34, b"a" * 32)
+    driver.raise_version(5)
+    assert driver.do(pool) == Rejected("role has 41 characters: at most 40 bytes are allowed")
+    driver.raise_version(6)
+    assert driver.do(pool) == Done()
+
+
 def test_full_rooms_refuse_what_is_new_and_take_what_is_known() -> None:
     driver = Driver(LedgerSettings(queues_max=1, classes_max=1))
     for name, expected in (("a", True), ("b", False), ("a", True)):
