@@ -111,7 +111,10 @@ class Committer:
         return await asyncio.to_thread(self.store, batches)
 
     def close(self) -> None:
+        """Stores the rest of the line first: submits of cancelled coroutines and of interrupted threads. Otherwise
+        the line's thread would store them later, and open the closed log again."""
         with self._log.lock:
+            self._store_line()
             if self._writer is not None:
                 self._writer.close()
 

@@ -36,7 +36,7 @@ __all__ = ["shop", "writer"]
 
 def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alone(shop):
     shop.charge.options(key="taken").submit(0)
-    with own_writes() as write, ThreadPoolExecutor(21) as pool:
+    with own_writes(shop) as write, ThreadPoolExecutor(21) as pool:
         with shop.client._lock:
             good = [pool.submit(shop.charge.submit, n) for n in range(1, 21)]
             bad = pool.submit(shop.charge.options(key="taken").submit, 99)
@@ -49,7 +49,7 @@ def test_threads_that_wait_for_the_log_share_one_commit_and_a_conflict_fails_alo
 
 
 async def test_coroutines_share_a_commit_and_leave_the_loop_free(shop):
-    with own_writes() as write:
+    with own_writes(shop) as write:
         with shop.client._lock:
             submits = [asyncio.ensure_future(shop.charge.submit_async(n)) for n in range(30)]
             await asyncio.sleep(0)
@@ -100,7 +100,7 @@ def test_a_program_that_can_start_no_thread_stores_its_tasks_all_the_same(shop):
 
 def test_the_writer_stores_the_same_tasks_as_the_program_would(shop, writer):
     first, second = shop.charge.options(key="a").submit(1), shop.charge.submit(2)
-    with own_writes() as write:
+    with own_writes(shop) as write:
         options = {"delay": "1h", "then": "enqueue", "ttr": 7, "if_fails": "run", "queue": "mail"}
         waiting = shop.charge.options(after=[first, second], **options).submit(3, note="ü\0")
         again = shop.charge.options(key="a").submit(1)
@@ -130,7 +130,7 @@ def test_a_conflict_and_a_large_task_go_past_the_writer_which_goes_on(shop, writ
         assert stranger.recv(100) == protocol.GREETING
         stranger.send(b"no request")
         assert stranger.recv(100) == b""
-    with own_writes() as write:
+    with own_writes(shop) as write:
         shop.charge.submit(4)
     assert (write.call_count, shop.orders()) == (0, Counter([1, 3, 4]))
 
@@ -229,7 +229,7 @@ async def test_one_node_starts_the_writer_on_demand_and_another_takes_over(shop,
         for order, node in enumerate(nodes):
             assert len(caplog.records) == order
             await asyncio.to_thread(shop.use_writer)
-            with own_writes() as write:
+            with own_writes(shop) as write:
                 shop.charge.submit(order)
             assert write.call_count == 0
             node.cancel()

@@ -71,9 +71,11 @@ def busy_log(shop):
     taken, over = threading.Event(), threading.Event()
 
     def hold():
+        line = shop.client._committer._line
         with shop.client._lock:
+            before = len(line)  # an interrupted submit may still be there
             taken.set()
-            while not shop.client._committer._line and not over.wait(0.0005):
+            while len(line) == before and not over.wait(0.0005):
                 pass
 
     threading.Thread(target=hold, daemon=True).start()
@@ -98,6 +100,13 @@ def time_is_up():
     raise TimeIsUp
 
 
+def change_cluster(shop, **changes):
+    """Replaces cluster.json in one step, as the commands do, because a writer may read it at any moment."""
+    file, new = shop.directory / "cluster.json", shop.directory / "cluster.new"
+    new.write_text(json.dumps(json.loads(file.read_text()) | changes))
+    new.replace(file)
+
+
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # raised in a finalizer
 def test_an_interrupt_at_any_step_of_a_submit_harms_no_later_one(shop, way):
     shop.charge.submit(-1)
@@ -111,6 +120,16 @@ def test_an_interrupt_at_any_step_of_a_submit_harms_no_later_one(shop, way):
     stored = shop.orders()
     assert step > 40
     assert [stored[order] for order in range(step + 1)] == [1] * (step + 1)
+
+
+def test_closing_stores_a_submit_that_was_interrupted_before_it_woke_the_thread_of_the_line(shop):
+    """Otherwise that thread would find it seconds later, and open the log of the closed client again."""
+    committer = shop.client._committer
+    interrupt = mock.patch.object(committer, "_bell", **{"locked.side_effect": TimeIsUp})
+    with busy_log(shop), interrupt, pytest.raises(TimeIsUp):
+        shop.charge.submit(1)
+    shop.client.close()
+    assert (shop.orders(), len(committer._line), shop.client._log.has_open_file) == (Counter([1]), 0, False)
 
 
 def test_a_signal_handler_that_submits_at_any_step_of_a_submit_is_told_the_truth_and_harms_none(shop, way):
@@ -187,7 +206,7 @@ def test_a_child_does_not_use_the_connection_of_its_parent(shop, writer):
     if not (child := os.fork()):
         os._exit(inherited.fileno() != -1)
     assert os.waitpid(child, 0)[1] == 0
-    with own_writes() as write:
+    with own_writes(shop) as write:
         shop.charge.submit(1)
     assert write.call_count == 0
 
@@ -216,8 +235,7 @@ def test_a_writer_that_was_suspended_does_not_store_what_the_program_has_stored_
 
 
 def test_the_writer_of_a_former_cluster_stores_nothing_in_a_new_one_in_the_same_directory(shop):
-    file = shop.directory / "cluster.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"cluster_id": "d" * 32}))
+    change_cluster(shop, cluster_id="d" * 32)
     (shop.directory / "log").rename(shop.directory / "former")
     open_log(shop.directory, create=True, cluster_id="d" * 32).close()
     with listening(shop.directory) as listener, protocol.new_socket() as program:
@@ -238,11 +256,10 @@ def test_a_writer_that_runs_begins_to_encrypt_with_its_cluster(shop, writer):
             (message,) = log.execute("SELECT message FROM batches ORDER BY first_id DESC").fetchone()
         return b"a secret" not in message
 
-    with mock.patch.object(writer_link, "ALONE_MAX", 10**6), own_writes() as write:
+    with mock.patch.object(writer_link, "ALONE_MAX", 10**6), own_writes(shop) as write:
         assert not is_sealed()
         write_keys(shop.directory / "keys", ONE)
-        file = shop.directory / "cluster.json"
-        file.write_text(json.dumps(json.loads(file.read_text()) | {"encryption_keys": "file:keys"}))
+        change_cluster(shop, encryption_keys="file:keys")
         eventually("a sealed task", is_sealed)
     assert write.call_count == 0
 
@@ -254,7 +271,7 @@ def test_a_writer_that_runs_follows_a_log_that_is_put_back(shop, writer, tmp_pat
     with pytest.raises(LogUnusable, match="no task log"):
         shop.charge.submit(2)
     (tmp_path / "backup").rename(shop.directory / "log")
-    with own_writes() as write:
+    with own_writes(shop) as write:
         assert shop.charge.options(key="a").submit(3).was_new is True
     assert (write.call_count, shop.orders()) == (0, Counter([3]))
 

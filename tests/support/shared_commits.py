@@ -91,5 +91,15 @@ def played_writer(shop, act):
         served.result()
 
 
-def own_writes():
-    return mock.patch.object(EmbeddedLog, "_write", autospec=True, side_effect=EmbeddedLog._write)
+@contextmanager
+def own_writes(shop):
+    """Yields a mock that is called for each transaction of this process in the log of ``shop``."""
+    counted, write = mock.Mock(), EmbeddedLog._write
+
+    def counting(log, *arguments, **named):
+        if log.file.is_relative_to(shop.directory.resolve()):
+            counted()
+        return write(log, *arguments, **named)
+
+    with mock.patch.object(EmbeddedLog, "_write", counting):
+        yield counted
