@@ -14,6 +14,8 @@ new node is an observer until it has caught up, and some stay observers permanen
 
 People do not give or take votes themselves. They write into the list what shall happen (``Member.wish``), and the
 leader does it, one step after the other (``next_step``). So a change goes on if its leader dies.
+
+A leaving node loses its vote, finishes its work, and is then removed.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ On macOS no process can adopt orphans. There the reaper kills the worker's proce
 have its mark (worker/strays.py). On macOS the worker also survives its reaper, so the worker holds the lock, too.
 
 The worker is forked off before most modules are imported, and before any thread is started.
+
+Workers that never got a task survive a lease because, on a busy machine, restarting them could make the node lose
+the next one.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ history.
 Each checker returns a list of sentences, which say what is wrong, with the task's id and the numbers. An empty list
 means that the invariant holds in this history. The numbers of INVARIANTS are those in docs/internals/invariants.md.
 Some checkers need the records of the nodes, with their times. If a history has none, they find nothing.
+
+tests/chaos/test_checkers.py puts errors into a correct history, and shows that only the right invariant reports
+each.
 """
 
 from __future__ import annotations

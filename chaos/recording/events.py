@@ -15,6 +15,9 @@ A ledger command about many tasks is recorded as one decision for each task, bec
 tasks. Decisions are ordered by index and by their place in the entry. Times are nanoseconds of CLOCK_BOOTTIME,
 which is the same for all processes of a machine; 0 means unknown. chaos/recording/file.py writes a history to
 ``history.jsonl`` and reads it again.
+
+With the setting ``record_history``, a node writes down each request to the ledger, and each answer before it uses
+the answer. So a SIGKILL loses no answer that was used.
 """
 
 from __future__ import annotations

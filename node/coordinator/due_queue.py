@@ -17,6 +17,8 @@ twice. After a crash, or on another node, the row is fetched again, and the ledg
 
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/timing_wheel.py.
+
+A row is deleted only after its task has ended.
 """
 
 from __future__ import annotations

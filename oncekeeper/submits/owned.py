@@ -26,6 +26,18 @@ runs each key once. A submit that would need a note is stored at once there, unl
 
 Elsewhere the ids are not derived from the parent's id: another attempt could submit different tasks under the same
 ids, and these would be lost.
+
+An attempt takes three steps:
+
+1. The handler submits. Unless ``on_doubt`` is "rerun", the new tasks are also *noted* in the log.
+2. The handler returns, and its result is stored if it has ``keep_result``. Then one transaction of the log stores
+   the new tasks and a *mark* for the running task, and deletes the notes.
+3. The work journal says "finished", and the node settles the task.
+
+If the worker dies between 1 and 2, the next attempt submits anew. A check that finds no effect first erases the
+notes, so that a late check cannot store them. If a check or a person says "executed", the noted tasks are stored
+with a mark, and then the task counts as executed. If the worker dies between 2 and 3, the mark is found before a
+handler or check is called, so the task counts as executed.
 """
 
 from __future__ import annotations

@@ -6,10 +6,28 @@ The leader proposes the next version when every node has reported that its progr
 (node/leader/version_raiser.py).
 
 What version 1 answers, and the bytes and digests of its state, never change, because new programs replay old
-journals. The same holds for every version that was released. docs/internals/ledger.md says how to add a rule.
+journals. The same holds for every version that was released.
 
 A program that does not know the ledger's version raises ``NewerLedger``, and its node stops. Otherwise it would
 apply other rules than the rest of the cluster.
+
+``NEWEST`` is the version that is being developed. After it was released, begin the next change with
+``NEWEST += 1``.
+
+1. To change a rule, test ``state.version >= N``, and keep the old rule in the other branch. Never let a rule depend
+   on what the program supports (``state.speaks``, ``state.heard``).
+2. To add a command, add it to raft/ledger/commands.py and ``_RULES``, and to ``NEW_COMMANDS`` with its version.
+   Nodes may propose it only when ``ledger.version >= N``.
+3. To add a field to a command, add it at the end, with a default that means the old behaviour. Older programs
+   ignore it, so only rules from version N on may read it.
+4. To change a default of ``LedgerSettings``, leave the default as it is, and put the new value into
+   ``NEW_SETTINGS``. Snapshots contain their settings.
+5. To add a field to the state or to ``LedgerSettings``, add it at the end, with a default, and count it in
+   ``_FIELDS`` of raft/ledger/snapshot.py from version N on.
+6. You cannot add a field to the parts of the state (``Session``, ``Suspect``, …). Add a table to the state instead,
+   as in 5.
+7. Test both versions with ``Driver`` and ``driver.raise_version(N)``. tests/unit/raft/test_old_journal.py must pass
+   unchanged.
 """
 
 from __future__ import annotations

@@ -9,4 +9,17 @@
     shown.py    compares that with all counts.py and lists.py, through each of the windows.py
 
 ``python -m tests.applications --help`` shows how to run them.
+
+In the end each task must have ended, wait for something that ``why`` names, or be shown by ``attention``. In the
+tests, and with ``--searches 300``, counts and filtered lists must also agree with the effects, at a quiet point and
+at the end: in the API, on the command line and in the console. The worlds are:
+
+- ``calm``, ``no-outbox``: nothing is killed; the application has an outbox, or none.
+- ``kills``, ``no-outbox-kills``: handlers crash their workers, and have their nodes killed, frozen or stopped, and
+  the connections to PostgreSQL cut.
+- ``forgets``: the ledger forgets after 20 seconds, and some tasks wait for longer.
+
+A failure prints the application, what it did, and the commands that repeat it. The seed does not fix the timing, so
+a race may not show again. Killed nodes always return in time to testify, and no link between nodes is cut; the
+fault suite covers those cases.
 """
