@@ -1,16 +1,20 @@
-"""The numbers of this node for Prometheus, and where Prometheus finds all nodes."""
+"""Numbers for Prometheus and for autoscalers, and where Prometheus finds all nodes."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
+from msgspec import Meta
 
-from oncekeeper.node.api import NodeApi
+from oncekeeper.message.envelope import NAME
+from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import Query, Text
+from oncekeeper.node.operations.demand import BacklogAnswer, count_demand
 from oncekeeper.node.operations.metrics import gather
 from oncekeeper.node.telemetry.metrics import as_json, prometheus_text
+from oncekeeper.text.cutting import quoted
 
 
 async def get_metrics(node: NodeApi) -> str:
@@ -27,6 +31,23 @@ async def get_snapshot(node: NodeApi) -> dict[str, Any]:
     A number, or a list with the labels and the `value` of each series. Histograms have `count` and `sum`.
     """
     return as_json(await gather(node))
+
+
+class BacklogQuery(Query):
+    queues: Annotated[str, Meta(description="names with commas between them; by default all queues")] = ""
+
+
+async def get_backlog(node: NodeApi, query: BacklogQuery) -> BacklogAnswer:
+    """How many tasks need a worker, for an autoscaler
+
+    Any node counts for the whole cluster, also while no worker runs. Tasks that wait for a limit count, and so do
+    those of `kind="pulled"`; rows of an outbox do not. 503: the number cannot be known now.
+    """
+    names = [name.strip() for name in query.queues.split(",")] if query.queues else []
+    for name in names:
+        if not NAME.fullmatch(name):
+            raise ApiError(400, f"queues: the name {quoted(name)} must match {NAME.pattern}", "queues")
+    return await count_demand(node, frozenset(names))
 
 
 class TargetsQuery(Query):

@@ -98,6 +98,7 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/metrics", "metrics", metrics.get_metrics, "metrics"),
     Route("GET", "/v1/metrics/targets", "metrics_targets", metrics.get_targets, "metrics"),
     Route("GET", "/v1/snapshot", "snapshot", metrics.get_snapshot, "metrics"),
+    Route("GET", "/v1/backlog", "backlog", metrics.get_backlog, "metrics"),
     Route("GET", "/v1/schedules", "schedules", schedules.get_schedules, "view"),
     Route("GET", "/v1/schedules/{name}", "schedule", schedules.get_schedule, "view", (404,)),
     Route("GET", "/v1/schedules/{name}/runs", "schedule_runs", schedules.get_runs, "view", (404,)),

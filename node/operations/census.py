@@ -89,15 +89,18 @@ def open_states(ledger: Ledger, ids: Ids, is_early: bool) -> Iterator[tuple[int,
         yield span.count, "delayed" if state == "waiting" and is_early else state
 
 
-async def take_census(node: LedgerAndLog, starts: Mapping[int, int], budget: Budget) -> Census:
+async def take_census(
+    node: LedgerAndLog, starts: Mapping[int, int], budget: Budget, *, only_due: bool = False
+) -> Census:
     """Counts the tasks of the partitions in ``starts``. Raises LogUnusable.
 
     ``starts``: for each partition, an offset below which all tasks have ended or are in the store. The caller must
     have read them before. Otherwise a task that moves from the log to the store meanwhile would be missed.
+    ``only_due``: leaves out the rows of the store whose time is ahead. There may be millions of them.
     """
     census, seen = Census(), RunMap[bool]()
     size, until_s = 0, time.monotonic() + budget.seconds
-    async for page in _pages(node, starts):
+    async for page in _pages(node, starts, only_due):
         if census.entries >= budget.entries or size >= budget.bytes or time.monotonic() > until_s:
             census.is_whole = False
             break
@@ -141,13 +144,16 @@ def _count(ledger: Ledger, census: Census, alike: _Alike, ids: Ids, seen: RunMap
     seen.set(ids, True)
 
 
-async def _pages(node: LedgerAndLog, starts: Mapping[int, int]) -> AsyncIterator[_Page]:
+async def _pages(node: LedgerAndLog, starts: Mapping[int, int], only_due: bool) -> AsyncIterator[_Page]:
     """Yields the tasks of the store, and then those of the log. In this order, a row overrules its message."""
-    after: Delayed | None = Delayed(0, 0, 0)
-    while after is not None:
-        page, after = await node.with_log(partial(_stored, sorted(starts), after))
-        if page.entries:
-            yield page
+    end_ms = 2 * WHEN_RESUMED_MS
+    times = [(0, wall_ms()), (WHEN_RESUMED_MS - 1, end_ms)] if only_due else [(0, end_ms)]
+    for from_ms, until_ms in times:
+        after: Delayed | None = Delayed(from_ms, 0, 0)
+        while after is not None:
+            page, after = await node.with_log(partial(_stored, sorted(starts), until_ms, after))
+            if page.entries:
+                yield page
     ends = await node.with_log(lambda log: log.ends())
     for partition, offset in sorted(starts.items()):
         while offset < ends.get(partition, 0):
@@ -158,12 +164,14 @@ async def _pages(node: LedgerAndLog, starts: Mapping[int, int]) -> AsyncIterator
             yield page
 
 
-def _stored(partitions: list[int], after: Delayed, log: TaskLog) -> tuple[_Page, Delayed | None]:
+def _stored(
+    partitions: list[int], until_ms: int, after: Delayed, log: TaskLog
+) -> tuple[_Page, Delayed | None]:
     delays = delays_of(log)
     if delays is None:
         return _page([]), None
     having = delays.counts().keys() & partitions
-    rows = delays.due(having, 2 * WHEN_RESUMED_MS, after, ROWS_AT_ONCE) if having else []
+    rows = delays.due(having, until_ms, after, ROWS_AT_ONCE) if having else []
     found, count = fetch_page(delays, rows) if rows else ([], 0)
     is_last = count == len(rows) < ROWS_AT_ONCE
     return _page([(row, item) for row, item in found]), None if is_last else rows[count - 1]
