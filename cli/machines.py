@@ -129,6 +129,15 @@ def files(
     partitions: PartitionsOption = None,
     kafka_properties: KafkaPropertiesOption = None,
     keys: KeysOption = None,
+    service: Annotated[
+        list[str] | None,
+        Option(
+            help="A name that leads to any node, for remote workers. May be repeated. "
+            "Also writes worker.env and metrics.env.",
+            metavar="HOST",
+            show_default=False,
+        ),
+    ] = None,
     dir: DirOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -139,7 +148,7 @@ def files(
         raise BadUsage("app is missing: say --app MODULE:APP")
     _refuse_hosts(hosts, log or "embedded")
     given = log_settings(log, partitions, kafka_properties, encryption_keys=keys and check_keys(keys))
-    cluster = write_files(directory_of(dir), hosts, app, given)
+    cluster = write_files(directory_of(dir), hosts, app, given, service or ())
     text = f"{cluster.dir} has the files of {', '.join(cluster.peers)}. Keep ca.key out of the containers."
     tell({"dir": str(cluster.dir), "nodes": list(cluster.peers)}, json, text)
 

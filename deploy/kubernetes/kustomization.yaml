@@ -1,7 +1,11 @@
 # kubectl apply -k . (docs/operate/services.md)
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [oncekeeper.yaml]
+# For remote workers, remove the # from the lines that end with "workers". For KEDA, also from those with "autoscaler".
+resources:
+  - oncekeeper.yaml
+  # - workers.yaml # workers
+  # - autoscaler.yaml # autoscaler
 
 images:
   - name: letters # your application, built FROM oncekeeper
@@ -23,3 +27,5 @@ secretGenerator:
       - cluster/oncekeeper-2.pem
       - cluster/oncekeeper-2.key
       # - cluster/kafka.properties, if you named one
+  # - {name: oncekeeper-worker, envs: [cluster/worker.env]} # workers
+  # - {name: oncekeeper-metrics, envs: [cluster/metrics.env], options: {disableNameSuffixHash: true}} # autoscaler

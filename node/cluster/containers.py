@@ -3,6 +3,9 @@
 A container cannot join by a token, because all containers are started from the same description. So all of them get
 the same directory, which they only read: Kubernetes mounts it from a Secret. The variable ONCEKEEPER_NODE_ID says
 which node a container runs, and the node's data is in a volume of its own.
+
+Remote workers and an autoscaler reach any node by the name of a *service*. Each certificate has these names, so
+each node accepts them in the Host header, too.
 """
 
 from __future__ import annotations
@@ -14,8 +17,17 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Final
 
+from oncekeeper.connection.discovery import (
+    CA_VARIABLE,
+    CLUSTER_VARIABLE,
+    TOKEN_VARIABLE,
+    WORKER,
+    find_cluster,
+    inline_ca,
+    role_token,
+)
 from oncekeeper.encryption.key_source import Source
-from oncekeeper.node.cluster.addresses import ConfigError
+from oncekeeper.node.cluster.addresses import Address, ConfigError, check_hosts
 from oncekeeper.node.cluster.certs import DAYS_UNWATCHED, make_all
 from oncekeeper.node.cluster.config import NodeConfig, load_config
 from oncekeeper.node.cluster.directory import (
@@ -78,12 +90,18 @@ def open_here(directory: Path) -> ClusterDirectory:
 
 
 def write_files(
-    directory: Path, hosts: Sequence[str], app: str, log_settings: Mapping[str, object]
+    directory: Path,
+    hosts: Sequence[str],
+    app: str,
+    log_settings: Mapping[str, object],
+    services: Sequence[str] = (),
 ) -> ClusterDirectory:
     """Writes all files into ``directory``, without folders, because a Secret has none.
 
-    Each node has the name of its host up to the first dot: that is the name of its pod."""
+    Each node has the name of its host up to the first dot: that is the name of its pod. With ``services``
+    there are also worker.env and metrics.env, which name the first of them."""
     check_nodes(len(hosts))
+    check_hosts(services)
     names = [_node_at(host, number) for number, host in enumerate(hosts, 1)]
     if len(set(names)) < len(names):
         raise ConfigError(f"hosts: the names up to the first dot must differ: {', '.join(names)}", "hosts")
@@ -91,7 +109,7 @@ def write_files(
     content = new_content(addresses, app, APP_DIR, log_settings) | {"certs_dir": "."}
     begin(directory, content, {})
     write_secret(directory)
-    certified = {name: [host] for name, host in zip(names, hosts, strict=True)}
+    certified = {name: [host, *services] for name, host in zip(names, hosts, strict=True)}
     make_all(CertFiles(directory), str(content["cluster_id"]), certified, days=DAYS_UNWATCHED)
     if properties := content.get("kafka_properties"):
         write_atomically(directory / KAFKA_PROPERTIES, read_text(Path(str(properties))), mode=0o600)
@@ -100,7 +118,23 @@ def write_files(
         write_atomically(directory / KEYS, keys_in_file(Source.parse(str(keys), directory)), mode=0o600)
         content["encryption_keys"] = f"file:{KEYS}"
     write_atomically(directory / "node.toml", NODE_TOML)
-    return complete(directory, content)
+    cluster = complete(directory, content)
+    if services:
+        _write_variables(directory, Address(services[0], HTTP_PORT))
+    return cluster
+
+
+def _write_variables(directory: Path, service: Address) -> None:
+    """Writes what remote workers and an autoscaler need. Neither of them gets the cluster's secret."""
+    found = find_cluster(directory)
+    for role in (WORKER, "metrics"):
+        variables = {
+            CLUSTER_VARIABLE: f"https://{service}",
+            TOKEN_VARIABLE: role_token(found.token, role),
+            CA_VARIABLE: inline_ca(found.ca),
+        }
+        text = "".join(f"{name}={value}\n" for name, value in variables.items())
+        write_atomically(directory / f"{role}.env", text, mode=0o600)
 
 
 def _node_at(host: str, number: int) -> str:

@@ -77,6 +77,7 @@ def test_pods_are_ready_with_a_majority_and_finish_their_tasks_before_they_stop(
     with Client(pods.files) as client:
         task = client.submit("letters.ring", {"folder": str(pods.folder)})
         eventually("the task runs", (pods.folder / "ringing").exists)
+        eventually("each pod knows it", lambda: [pods.backlog(name) for name in pods.names] == [1, 1, 1])
         for name in pods.names:
             pods.terminate(name)
         eventually("no pod is ready", lambda: not any(pods.probe(name, "readiness") for name in pods.names))

@@ -8,18 +8,20 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import kubernetes_validate
 import pytest
 import yaml
 
-from oncekeeper.connection.discovery import find_cluster
+from oncekeeper.connection.discovery import find_cluster, inline_ca, role_token
 from oncekeeper.log.plugins import ring_of
+from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.node.cluster.containers import write_files
 from oncekeeper.node.cluster.settings import NodeConfig
 from oncekeeper.node.cluster.supervisor import SETTLE_S_MAX
 from tests.support.key_files import ONE, write_keys
-from tests.support.pods import DEPLOY, KUBERNETES, stateful_set
+from tests.support.pods import DEPLOY, KUBERNETES, SERVICES, manifest, stateful_set, variables_in, worker_pod
 
 COMPOSE = DEPLOY / "docker" / "compose.yaml"
 UNIT = DEPLOY / "systemd" / "oncekeeper.service"
@@ -28,7 +30,9 @@ PAGE = DEPLOY.parent / "docs" / "operate/services.md"
 
 
 def manifests() -> list[dict[str, Any]]:
-    return list(yaml.safe_load_all((KUBERNETES / "oncekeeper.yaml").read_text()))
+    """Those of Kubernetes itself. It has no schema of KEDA's kinds."""
+    files = "oncekeeper.yaml", "workers.yaml"
+    return [each for file in files for each in yaml.safe_load_all((KUBERNETES / file).read_text())]
 
 
 def examples() -> list[str]:
@@ -44,8 +48,8 @@ def test_kubernetes_knows_every_field(version: str) -> None:
         "metadata": {"name": "web"},
         "spec": yaml.safe_load(examples()[1]),
     }
-    for manifest in (*manifests(), pod):
-        kubernetes_validate.validate(manifest, version, strict=True)
+    for each in (*manifests(), pod):
+        kubernetes_validate.validate(each, version, strict=True)
     misspelled = stateful_set()
     misspelled["spec"]["template"]["spec"]["terminationGracePeriod"] = 60
     with pytest.raises(kubernetes_validate.ValidationError):
@@ -69,6 +73,53 @@ def test_the_secret_has_all_files_but_the_key_of_the_authority(tmp_path: Path) -
     log = find_cluster(encrypted.dir).log
     assert log is not None
     assert ring_of(log).ids
+
+
+def test_workers_and_autoscaler_get_the_tokens_of_their_roles_and_reach_the_service(tmp_path: Path) -> None:
+    cluster = write_files(tmp_path / "cluster", ["oncekeeper-0.oncekeeper"], "letters:app", {}, SERVICES)
+    service = manifest("workers.yaml", "Service")
+    assert service["spec"]["selector"] == stateful_set()["spec"]["selector"]["matchLabels"]
+    name, port = service["metadata"]["name"], service["spec"]["ports"][0]["port"]
+    for role in ("worker", "metrics"):
+        file = cluster.dir / f"{role}.env"
+        assert (file.stat().st_mode & 0o777, variables_in(file)) == (0o600, {
+            "ONCEKEEPER_CLUSTER": f"https://{name}:{port}",
+            "ONCEKEEPER_TOKEN": role_token(find_cluster(cluster.dir).token, role),
+            "ONCEKEEPER_CA": inline_ca(cluster.dir / "ca.pem"),
+        })  # fmt: skip
+    assert worker_pod()["containers"][0]["env"][0]["value"] == f"https://{name}:{port}"
+    scaled = manifest("autoscaler.yaml", "ScaledObject")["spec"]
+    assert urlsplit(scaled["triggers"][0]["metadata"]["url"]).netloc == f"{name}.default.svc:{port}"
+    assert scaled["scaleTargetRef"]["name"] == manifest("workers.yaml", "Deployment")["metadata"]["name"]
+    assert worker_pod()["volumes"] == [{"name": "tmp", "emptyDir": {}}]
+
+
+def test_a_service_that_is_no_host_name_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="'https://api:8001' must be an IP address or a DNS name"):
+        write_files(
+            tmp_path / "cluster", ["oncekeeper-0.oncekeeper"], "letters:app", {}, ["https://api:8001"]
+        )
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.skipif(not shutil.which("kubectl"), reason="there is no kubectl")
+@pytest.mark.parametrize("wanted", [(), ("workers",), ("workers", "autoscaler")], ids=repr)
+def test_each_secret_that_a_manifest_names_is_generated(tmp_path: Path, wanted: tuple[str, ...]) -> None:
+    shutil.copytree(KUBERNETES, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("cluster"))
+    hosts = [f"oncekeeper-{each}.oncekeeper" for each in range(3)]
+    write_files(tmp_path / "cluster", hosts, "letters:app", {}, SERVICES if wanted else ())
+    file = tmp_path / "kustomization.yaml"
+    for word in wanted:
+        file.write_text(re.sub(rf"^  # (- .* # {word})$", r"  \1", file.read_text(), flags=re.M))
+    made = subprocess.run(
+        ["kubectl", "kustomize", tmp_path], capture_output=True, text=True, check=True
+    ).stdout
+    found = list(yaml.safe_load_all(made))
+    secrets = {each["metadata"]["name"]: each["data"] for each in found if each["kind"] == "Secret"}
+    used = re.findall(r"key: (ONCEKEEPER_\w+)\n +name: (\S+)", made)
+    assert (len(secrets), len(used)) == (1 + len(wanted), [0, 2, 3][len(wanted)])
+    assert [(name, key) for key, name in used if key not in secrets.get(name, ())] == []
+    assert set(re.findall(r"image: (\S+)", made)) == {"registry.example/letters:1"}
 
 
 @pytest.fixture(scope="module")
@@ -120,6 +171,14 @@ def test_nobody_kills_a_node_that_still_drains() -> None:
     # The supervisor waits for this time, then kills the node, and needs a moment to end itself.
     drain_s = NodeConfig.__dataclass_fields__["drain_ms_max"].default / 1000 + SETTLE_S_MAX
     assert {name: each for name, each in patience_s.items() if each < drain_s + 10} == {}
+
+
+def test_nobody_kills_a_worker_that_still_drains() -> None:
+    service = yaml.safe_load(COMPOSE.read_text())["services"]["worker"]
+    command = worker_pod()["containers"][0]["args"]
+    assert service["command"] == command
+    patience_s = worker_pod()["terminationGracePeriodSeconds"], 60 * int(service["stop_grace_period"][:-1])
+    assert min(patience_s) >= int(command[command.index("--drain") + 1]) + 30
 
 
 def test_the_image_has_the_user_of_the_pods_and_all_folders_of_the_package() -> None:

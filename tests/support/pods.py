@@ -7,11 +7,14 @@ import json
 import os
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import yaml
 
@@ -24,9 +27,24 @@ KUBERNETES = DEPLOY / "kubernetes"
 SESSION_MS = 3500
 
 
+SERVICES = ("oncekeeper-api", "oncekeeper-api.default.svc")
+
+
+def manifest(file: str, kind: str) -> dict[str, Any]:
+    found = yaml.safe_load_all((KUBERNETES / file).read_text())
+    return next(each for each in found if each["kind"] == kind)
+
+
 def stateful_set() -> dict[str, Any]:
-    found = yaml.safe_load_all((KUBERNETES / "oncekeeper.yaml").read_text())
-    return next(each for each in found if each["kind"] == "StatefulSet")
+    return manifest("oncekeeper.yaml", "StatefulSet")
+
+
+def worker_pod() -> dict[str, Any]:
+    return manifest("workers.yaml", "Deployment")["spec"]["template"]["spec"]
+
+
+def variables_in(file: Path) -> dict[str, str]:
+    return dict(line.split("=", 1) for line in file.read_text().splitlines())
 
 
 class Pods:
@@ -40,7 +58,8 @@ class Pods:
         self.files = folder / "cluster"
         self._container = stateful_set()["spec"]["template"]["spec"]["containers"][0]
         self.names = [f"oncekeeper-{number}" for number in range(stateful_set()["spec"]["replicas"])]
-        write_files(self.files, [f"{name}.oncekeeper" for name in self.names], app, {"log": log, **settings})
+        hosts = [f"{name}.oncekeeper" for name in self.names]
+        write_files(self.files, hosts, app, {"log": log, **settings}, SERVICES)
         shared = json.loads((self.files / "cluster.json").read_text())
         ports = iter(free_ports(3 * len(self.names)))
         shared["nodes"] = {
@@ -107,6 +126,24 @@ class Pods:
             return False
         finally:
             connection.close()
+
+    def backlog(self, name: str) -> Any:
+        """Asks as KEDA does, if the Service leads to this pod: by the name in its URL, and with its token.
+        Returns the number, or the error."""
+        (trigger,) = manifest("autoscaler.yaml", "ScaledObject")["spec"]["triggers"]
+        (secret,) = manifest("autoscaler.yaml", "TriggerAuthentication")["spec"]["secretTargetRef"]
+        token = variables_in(self.files / "metrics.env")[secret["key"]]
+        url = urlsplit(trigger["metadata"]["url"])
+        context = ssl.create_default_context(cafile=self.files / "ca.pem")
+        host, _, port = self.addresses[name].partition(":")
+        with closing(http.client.HTTPConnection(host, int(port))) as connection:
+            plain = socket.create_connection((host, int(port)), timeout=60)
+            connection.sock = context.wrap_socket(plain, server_hostname=url.hostname)
+            connection.request(
+                "GET", url.path, headers={"Host": url.netloc, "Authorization": f"Bearer {token}"}
+            )
+            answer = json.load(connection.getresponse())
+        return answer.get(trigger["metadata"]["valueLocation"], answer)
 
     def terminate(self, name: str) -> None:
         self._processes[name].send_signal(signal.SIGTERM)
