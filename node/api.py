@@ -12,7 +12,7 @@ to its ``applied_index``, and every offset below a partition's ``frontier``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 
 import msgspec
@@ -324,6 +324,14 @@ class NodeApi(LedgerAndLog, Protocol):
     async def append(self, batches: Sequence[TaskBatch]) -> int | None:
         """Stores all tasks durably, or none, and wakes the owners of their partitions. Returns how many of their
         keys the log had already; None if it cannot tell. Raises the log's KeyConflict, Unsent or UnknownAppend."""
+        ...
+
+    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+        """Like ``with_log``, in the thread that writes."""
+        ...
+
+    def wake(self, partitions: Collection[int]) -> None:
+        """Tells the owners of these partitions that ``write_log`` has appended tasks."""
         ...
 
     async def ask_peer(

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -148,6 +148,15 @@ class LocalNodeApi:
             raise LogUnusable("it does not answer")
         return await self._node.log.look(work)
 
+    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+        if self._node.fitness.is_log_silent:  # the caller can ask another node
+            raise LogUnusable("it does not answer")
+        return await self._node.log.run(work)
+
+    def wake(self, partitions: Collection[int]) -> None:
+        if partitions:
+            self._node.parts.wake.wake(partitions)
+
     def flow(self) -> FlowStatus:
         node = self._node
         lanes = node.coordinator.lanes
@@ -239,8 +248,7 @@ class LocalNodeApi:
         # Only new submits are appended here. If two clients submit the same key at the same moment, only the first
         # of the tasks is stored.
         outcomes, grown = await self._node.log.run(lambda log: _store_or_raise(log, submits))
-        if grown:
-            self._node.parts.wake.wake(grown)
+        self.wake(grown)
         return outcomes
 
     async def ask_peer(

@@ -1,7 +1,8 @@
 """The client, which submits tasks and asks nodes about them.
 
 A client that knows the cluster's data directory can write to the task log itself, also when all nodes are down. A
-client that has only addresses sends its tasks to a node. Both ways are in oncekeeper/storing/.
+client that has only addresses sends its tasks to a node. In a remote worker it uses the log through a node, so that
+handlers have the same guarantees there. All three ways are in oncekeeper/storing/.
 
 The ids of the tasks are chosen before the first attempt to store them. So the client can store them again when it
 does not know whether an attempt succeeded: the cluster runs each id once.
@@ -39,6 +40,7 @@ from oncekeeper.errors import (
 from oncekeeper.handle import Handle, Handles, program
 from oncekeeper.host import fork_safety
 from oncekeeper.host.systems import IS_LINUX
+from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.group_commit import Outcome
 from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
@@ -179,6 +181,9 @@ class Client(TaskQueries, OwnedWrites):
             writer = WriterLink(directory, self.cluster_id) if IS_LINUX and directory is not None else None
             self._log = LogHandle(self._plugin, self._watch)
             self._committer = Committer(self._log, writer)
+        elif self.cluster.own is not None:
+            self._log = LogHandle(self._remote_log(self.cluster.own.has_marks), self._watch)
+            self._committer = Committer(self._log, None)
         self._lock = threading.RLock() if self._log is None else self._log.lock  # also for making connections
         self._http: ApiClient | None = None
         self._asking: ThreadPoolExecutor | None = None
@@ -186,6 +191,12 @@ class Client(TaskQueries, OwnedWrites):
         self._queues: dict[str, str] = {}
         self._queues_until = 0.0
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
+
+    def _remote_log(self, has_marks: bool) -> TaskLog:
+        # Not at the top: only remote workers need it, and they have imported it before any fork.
+        from oncekeeper.storing.remote_log import WorkersLog, WorkersTableLog
+
+        return cast(TaskLog, (WorkersTableLog if has_marks else WorkersLog)(self._nodes))
 
     def _present_cluster(self) -> Cluster:
         """Returns the cluster, with the present nodes from ``cluster.json`` if some were added or removed."""
@@ -313,7 +324,7 @@ class Client(TaskQueries, OwnedWrites):
         task_id = keyed_id(queue, key)
         if self.has_marks:  # the same logs can look up keys
             try:
-                if self.with_log(lambda log: log.find(task_id)):
+                if self.with_log(partial(handlers_of, [task_id])):
                     return True
             except LogUnusable as error:
                 raise SubmitFailed(f"the log cannot be read: {error}") from error
@@ -333,7 +344,7 @@ class Client(TaskQueries, OwnedWrites):
     def has_returned(self, task_id: TaskId | str) -> bool:
         """Returns whether the log has stored what the handler of this task submitted. A person may have ruled that
         the task was executed, and then its handler may or may not have got that far. Always False on Kafka, and for
-        a client that has only addresses."""
+        a client that has only addresses, except in a remote worker."""
         marks = ids_of([mark_of(self.handle(task_id).task_id, "").id])
         return self.has_marks and bool(self.with_log(lambda log: cast(ResultLog, log).kept_results(marks)))
 
@@ -350,7 +361,7 @@ class Client(TaskQueries, OwnedWrites):
             answer = self.request("GET", "/v1/handlers")
             self._queues = {str(each["name"]): str(each["queue"]) for each in answer["handlers"]}
             self._queues_until = time.monotonic() + _QUEUES_S
-            if not answer["app"]:
+            if not answer["app"] and handler not in self._queues:
                 return "default"  # that node runs no application, so it does not know the handlers
             if not self._queues:
                 raise ClusterUnreachable("the workers have not told yet which handlers the application has")
@@ -565,7 +576,8 @@ class Client(TaskQueries, OwnedWrites):
         return self._log is not None and self._log.may_open and self.with_log(_takes_marks)
 
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
-        """Calls ``act`` with the task log. Only for a client that knows the cluster's directory."""
+        """Calls ``act`` with the task log. Only for a client that knows the cluster's directory, or in a remote
+        worker."""
         fork_safety.check()
         assert self._log is not None
         return self._log.use(act)
@@ -619,7 +631,14 @@ class Client(TaskQueries, OwnedWrites):
             return http  # its addresses never change
         with fork_safety.none_meanwhile():
             # Not at the top: it takes 0.03 s to import, and a program that only submits may not need it.
-            from oncekeeper.connection.api_client import ApiClient
+            import oncekeeper.connection.api_client  # noqa: F401
+
+        return self._nodes()
+
+    def _nodes(self) -> ApiClient:
+        """Does ``_connection`` once its module is imported. A caller that holds ``_lock`` must use this, because a
+        fork takes ``none_meanwhile`` first, and then waits for ``_lock``."""
+        from oncekeeper.connection.api_client import ApiClient
 
         with self._lock:
             self._present_cluster()

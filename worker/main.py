@@ -306,6 +306,12 @@ def main(text: str) -> None:
         sys.breakpointhook = on_breakpoint
     inherited.pass_on()  # before the import, because the application may keep a reference to a pool's method
     try:
+        if spec.is_remote:
+            from oncekeeper.worker.remote_cluster import (
+                learn_cluster,  # not at the top: it takes time to import
+            )
+
+            learn_cluster()
         with logging_to_node(errors) as when_loaded:
             app = load_deployed(spec.app_ref, spec.app_dir, spec.code_dir)
             when_loaded(own_folders(app, spec.app_ref))

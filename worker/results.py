@@ -9,7 +9,7 @@ this write. Then the task is in doubt, and its check may supply the result (``Fo
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, cast
@@ -30,8 +30,8 @@ from oncekeeper.errors import (
     TaskFailed,
 )
 from oncekeeper.handlers import Handler
-from oncekeeper.log.port import Fetched, KeyedLog, ResultLog, TaskLog, TaskResult
-from oncekeeper.message.envelope import BATCH_TASKS_MAX
+from oncekeeper.log.finding import handlers_of
+from oncekeeper.log.port import ResultLog, TaskLog, TaskResult
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, erase_notes, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
@@ -132,7 +132,7 @@ class KeptResults:
             kept.pop(task_id, None)
         handlers: dict[TaskId, str | None] = {each.id: each.handler for each in kept.values()}
         if asked is not None and (lacking := [each for each in tasks.ids if each not in kept]):
-            handlers |= self._client.with_log(partial(_handlers_of, lacking))
+            handlers |= self._client.with_log(partial(handlers_of, lacking))
         results = []
         for task_id in as_named(tasks.ids):
             if asked is not None:
@@ -196,21 +196,6 @@ def _kept(ids: Ids, log: TaskLog) -> list[TaskResult]:
     if not isinstance(log, ResultLog):
         raise InvalidHandler(f"the task log ({type(log).__name__}) keeps no results")
     return log.kept_results(ids)
-
-
-def _handlers_of(task_ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, str | None]:
-    """Returns the handlers of those tasks that are still in the log. There may be many, and to ask a node for each
-    of them would take minutes."""
-    found: dict[TaskId, str | None] = {}
-    for task_id in task_ids if isinstance(log, KeyedLog) else ():  # Kafka finds no tasks that have ended
-        if task_id in found:
-            continue
-        for place in log.find(task_id)[:1]:
-            found[task_id] = place.batch.handler
-            for item in log.read(place.partition, place.offset, BATCH_TASKS_MAX, 1):
-                if isinstance(item, Fetched):  # its neighbours, which were submitted with it
-                    found.update(dict.fromkeys(item.batch.ids, item.batch.handler))
-    return found
 
 
 _DECLARE = "declare it with keep_result=True"

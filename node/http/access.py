@@ -109,4 +109,5 @@ async def get_me(node: NodeApi, request: web.Request) -> WhoAnswer:
     """Whose token this is"""
     name = request[WHO]
     revision = node.ledger.access[name].revision if name else 0
-    return WhoAnswer(name, request[ROLE], revision, sorted(request[QUEUES]))
+    queues = request[QUEUES]
+    return WhoAnswer(name, request[ROLE], revision, sorted(queues))

@@ -4,9 +4,10 @@ answers."""
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, get_args
 
 from oncekeeper.connection.discovery import ROLES
+from oncekeeper.log import remote_calls
 from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http import (
@@ -27,6 +28,7 @@ from oncekeeper.node.http import (
     submit,
     suspects,
     tasks,
+    worker_log,
 )
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, Route
@@ -62,16 +64,16 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/status", "status", status.get_status, "view"),
     Route("GET", "/v1/attention", "attention", attention.get_attention, "view"),
     Route("GET", "/v1/charts", "charts", charts.get_charts, "view"),
-    Route("POST", "/v1/ids", "ids", submit.post_ids, "submit", (503,)),
-    Route("POST", "/v1/tasks", "submit", submit.post_tasks, "submit", (409, 413, 503, 504),
+    Route("POST", "/v1/ids", "ids", submit.post_ids, "submit worker", (503,)),
+    Route("POST", "/v1/tasks", "submit", submit.post_tasks, "submit worker", (409, 413, 503, 504),
           accepts=(WireMessage, submit.TasksBody)),
     Route("GET", "/v1/tasks", "list", search.get_tasks, "view"),
-    Route("GET", "/v1/tasks/{id}", "task", tasks.get_task, "view submit", (404,)),
+    Route("GET", "/v1/tasks/{id}", "task", tasks.get_task, "view submit worker", (404,)),
     Route("GET", "/v1/tasks/{id}/why", "why", tasks.get_why, "view", (404,)),
     Route("GET", "/v1/tasks/{id}/logs", "logs", tasks.get_logs, "view"),
     Route("GET", "/v1/tasks/{id}/tree", "tree", tasks.get_tree, "view", (404,)),
     Route("GET", "/v1/tasks/{id}/graph", "graph", graph.get_graph, "view", (404,)),
-    Route("GET", "/v1/tasks/{id}/result", "result", tasks.get_result, "view submit", (404,)),
+    Route("GET", "/v1/tasks/{id}/result", "result", tasks.get_result, "view submit worker", (404,)),
     Route("POST", "/v1/tasks/{id}/cancel", "cancel", tasks.post_cancel, "operate", TASK),
     Route("POST", "/v1/tasks/{id}/reschedule", "reschedule", tasks.post_reschedule, "operate", TASK),
     Route("POST", "/v1/tasks/{id}/retry", "retry", tasks.post_retry, "operate", TASK),
@@ -79,13 +81,15 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/tasks/close", "close_many", close.post_close_many, "operate", CHANGE),
     Route("POST", "/v1/tasks/cancel", "cancel_many", tasks.post_cancel_many, "operate", CHANGE),
     Route("POST", "/v1/tasks/retry", "retry_many", tasks.post_retry_many, "operate", CHANGE),
-    Route("POST", "/v1/tasks/states", "states", tasks.post_states, "view"),
+    Route("POST", "/v1/tasks/states", "states", tasks.post_states, "view worker"),
     Route("GET", "/v1/attempts", "attempts", search.get_attempts, ""),
     Route("GET", "/v1/errors", "errors", errors.get_errors, "view"),
     Route("POST", "/v1/delays/changed", "delays_changed", tasks.post_delays_changed, ""),
     Route("POST", "/v1/pull", "pull", pull.post_pull, "pull", (503,)),
     Route("POST", "/v1/pull/answers", "pull_answers", pull.post_answers, "pull", (503, 504), (), BODY_BYTES_MAX),
     Route("POST", "/v1/pull/extend", "pull_extend", pull.post_extend, "pull"),
+    Route("POST", remote_calls.PATH, "log", worker_log.post_log, "worker", (409, 413, 503, 504),
+          accepts=get_args(remote_calls.LogCall)),
     Route("GET", "/v1/suspects", "suspects", suspects.get_suspects, "view"),
     Route("POST", "/v1/suspects/rule", "rule", suspects.post_rule, "operate", CHANGE),
     Route("POST", "/v1/suspects/check", "check", suspects.post_check, "operate", CHANGE),
@@ -93,7 +97,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/queues/{queue}/pause", "pause", queues.post_pause, "operate", TASK),
     Route("POST", "/v1/queues/{queue}/resume", "resume", queues.post_resume, "operate", TASK),
     Route("POST", "/v1/queues/{queue}/limits", "set_limits", queues.post_limits, "operate", TASK),
-    Route("GET", "/v1/handlers", "handlers", queues.get_handlers, "view submit"),
+    Route("GET", "/v1/handlers", "handlers", queues.get_handlers, "view submit worker"),
     Route("POST", "/v1/partitions/skip", "skip", queues.post_skip, "", CHANGE),
     Route("GET", "/v1/metrics", "metrics", metrics.get_metrics, "metrics"),
     Route("GET", "/v1/metrics/targets", "metrics_targets", metrics.get_targets, "metrics"),

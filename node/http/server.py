@@ -46,9 +46,11 @@ from oncekeeper.node.http.requests import (
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.submit import ROUNDS
 from oncekeeper.node.http.submit_rounds import SubmitRounds
+from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.related_tasks import RelatedTasks
 from oncekeeper.node.operations.submit import IdBlocks
+from oncekeeper.node.operations.worker_log import LogForWorkers
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
 from oncekeeper.text.cutting import cut, quoted
 
@@ -114,6 +116,7 @@ class HttpServer:
         app[BLOCKS] = IdBlocks()
         app[ROUNDS] = SubmitRounds()
         app[RELATED] = RelatedTasks()
+        app[WORKER_LOG] = LogForWorkers(self._node)
         for route in ROUTES:
             serve = self._serve(route)
             app.router.add_route(route.method, route.path, serve, name=route.name)

@@ -30,9 +30,10 @@ from oncekeeper.message.envelope import (
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
-from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
+from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, QUEUES, WHO, Query, id_texts, read_bytes
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, submit, wrong_field
+from oncekeeper.node.operations.worker_rights import OTHER_TASK
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import why_no_json
@@ -120,7 +121,12 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     )
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
     work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin)
-    return await (request.app[ROUNDS].run(work) if len(raw) <= SMALL_BYTES else work())
+    try:
+        return await (request.app[ROUNDS].run(work) if len(raw) <= SMALL_BYTES else work())
+    except ApiError as error:
+        if request[QUEUES] and (error.status, error.field) == (409, "key"):
+            raise ApiError(409, OTHER_TASK, "key") from error
+        raise
 
 
 async def submit_body(

@@ -12,11 +12,12 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from oncekeeper.connection.discovery import WORKER
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, Faults, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.http.requests import ROLE, ActBody, EpochMs, LocalQuery, Query
+from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs, LocalQuery, Query
 from oncekeeper.node.operations import cancel_and_retry, lookup, why
 from oncekeeper.node.operations.attempts import doubt_of, last_failure
 from oncekeeper.node.operations.before import Branch, tree_of
@@ -145,21 +146,26 @@ async def get_task(
     """One task
 
     The answer has its message, state, places in the log and attempts, and the decisions about it. The role
-    `submit` gets only [a part](../operate/security.md#roles) of that.
+    `submit` gets only [a part](../operate/security.md#roles) of that, and so does a worker for the
+    tasks of other queues.
     """
-    if request[ROLE] != "submit":
+    role, queues = request[ROLE], request[QUEUES]
+    if role not in ("submit", WORKER):
         return await local_history(node, id) if query.local else view(await gather(node, id))
     if query.local:
-        raise ApiError(403, "the role of this token is submit; local needs view or admin", "local")
-    return for_submitter(view(await gather(node, id)), has_keys=bool(node.ring.ids))
+        raise ApiError(403, f"the role of this token is {role}; local needs view or admin", "local")
+    whole = view(await gather(node, id))
+    if role == WORKER and (not queues or whole.queue in queues):
+        return whole
+    return for_submitter(whole, is_closed=role == WORKER or bool(node.ring.ids))
 
 
-def for_submitter(whole: TaskAnswer, has_keys: bool) -> TaskAnswer:
-    """Returns what a submitter's token may read. ``has_keys``: whether the cluster has keys for encryption.
+def for_submitter(whole: TaskAnswer, is_closed: bool) -> TaskAnswer:
+    """Returns what a submitter's token may read. ``is_closed``: also a task with an unguessable key keeps its body.
 
     Most ids can be guessed, so the token can ask about the tasks of all other submitters. It gets no arguments, and
     no texts that may quote them. The answer is built anew, so that a new field is not shown by mistake."""
-    is_open = (whole.key or "").startswith(UNGUESSABLE) and not has_keys
+    is_open = (whole.key or "").startswith(UNGUESSABLE) and not is_closed
     attempts = [
         AttemptRow(
             attempt=row.attempt, fence=row.fence, node=row.node, claimed=row.claimed, started=row.started,

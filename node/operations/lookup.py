@@ -32,6 +32,7 @@ from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
+from oncekeeper.submits.owned_records import is_note
 
 # The ledger may know that a task is executed a moment before the node that ran it has written its history. So the
 # result is asked for again after each of these pauses.
@@ -424,7 +425,7 @@ def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
     results."""
     if not (isinstance(log, ResultLog) and isinstance(log, KeyedLog)):
         return None
-    return next((each.text for each in log.kept_results(ids_of([task_id]))), None)
+    return next((each.text for each in log.kept_results(ids_of([task_id])) if not is_note(each)), None)
 
 
 def finished_attempt(attempts: Sequence[Attempt]) -> Attempt | None:

@@ -157,17 +157,17 @@ async def _check_ids(node: NodeApi, messages: Sequence[Message], bulk: bool) -> 
     if not given:
         return
     numbers: list[TaskId] = [number for _, number in given]
-    if _first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers)) is None:
+    if first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers)) is None:
         return
     await fresh(node)  # another node may have allocated the id a moment ago
-    number = _first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers))
+    number = first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers))
     if number is not None:
         at = next(place for place, other in given if other == number)
         rule = f"{id_text(number)} is outside every allocated range: leave it out, or POST /v1/ids"
         raise wrong_field(at, bulk, "id", rule)
 
 
-def _first_that_is(node: NodeApi, outcome: Outcome, ids: Ids) -> TaskId | None:
+def first_that_is(node: NodeApi, outcome: Outcome, ids: Ids) -> TaskId | None:
     at = 0
     for span in node.ledger.classify(ids):
         if span.outcome is outcome:
@@ -204,11 +204,11 @@ async def _check_after(node: NodeApi, messages: Sequence[Message], bulk: bool) -
     places = {message.after: at for at, message in reversed(list(enumerate(messages))) if message.after}
     if not places:
         return
-    if any(_first_that_is(node, Outcome.UNALLOCATED, after) is not None for after in places):
+    if any(first_that_is(node, Outcome.UNALLOCATED, after) is not None for after in places):
         await fresh(node)  # another node may have allocated the id a moment ago
     here = {message.id for message in messages}
     for after, at in places.items():
-        wrong = _first_that_is(node, Outcome.UNALLOCATED, after)
+        wrong = first_that_is(node, Outcome.UNALLOCATED, after)
         if wrong is not None:
             raise wrong_field(at, bulk, "after", f"{id_text(wrong)} was never given out")
         new = [one for one in islice(after, AFTER_LOOKED_UP) if node.ledger.describe(one).state == "new"]

@@ -34,9 +34,9 @@ from typing import Final, NamedTuple, TypeVar, cast
 from attrs import define, field
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import ids_of, keyed_id
+from oncekeeper.dedup.ids import ids_of
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.generation import Generation, Progress, generations_of
+from oncekeeper.log.generation import RESTORE_MARK, Generation, Progress, generations_of
 from oncekeeper.log.port import Gap, ResultLog, TaskLog, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.reach import Reach
 from oncekeeper.node.ports import Clock, LogPart, RestoreNotePart
@@ -59,7 +59,6 @@ CLAIM_WAIT_S: Final = 0.5
 LEAP_MIN: Final = 1 << 32
 """The ids of a cluster that was recovered begin above this."""
 COMMAND: Final = "oncekeeper cluster recover"
-_MARK = keyed_id("+restored", "")  # no user's queue begins with "+"
 
 
 class LedgerBehind(Exception):
@@ -137,11 +136,11 @@ def _has_passed_tasks(log: TaskLog) -> bool:
 def read_mark(log: TaskLog) -> int:
     """Returns how many ids were given out as of the last recovery; 0 if there was no recovery. Releases that know
     no generations use this mark in PostgreSQL instead."""
-    return next((int(each.text) for each in cast(ResultLog, log).kept_results(ids_of([_MARK]))), 0)
+    return next((int(each.text) for each in cast(ResultLog, log).kept_results(ids_of([RESTORE_MARK]))), 0)
 
 
 def put_mark(log: TaskLog, allocated: int) -> None:
-    cast(ResultLog, log).keep_results([TaskResult(_MARK, "", b"%d" % allocated)])
+    cast(ResultLog, log).keep_results([TaskResult(RESTORE_MARK, "", b"%d" % allocated)])
 
 
 def put(log: TaskLog, record: Generation) -> Generation:

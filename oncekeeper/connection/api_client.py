@@ -85,12 +85,14 @@ class ApiClient:
         kind: str = "application/json",
         timeout_s: float,
         connect_s: float,
+        on_lost: Callable[[str], None] = lambda node: None,
     ) -> dict[str, Any]:
         """Returns the JSON answer of the first node that can serve the request.
 
         Each node is tried once, even if the one before may have carried out the request: all requests of this API
         can safely be repeated. Raises Refused or UnknownTask if a node answers so. Raises ClusterUnreachable if no
-        node can serve it; its ``maybe`` is set if a node may have carried out the request.
+        node can serve it; its ``maybe`` is set if a node may have carried out the request. ``on_lost`` gets each
+        node that has failed and may have done so, also if a proxy has answered 503 for it.
         """
         failures: list[str] = []
         maybe, refusals = False, 0
@@ -110,6 +112,8 @@ class ApiClient:
                     turns.append((number, connect_s))
                     continue
                 maybe |= error.was_sent
+                if error.was_sent:
+                    on_lost(node)
                 refusals += isinstance(error.cause, ConnectionRefusedError)
                 failures.append(f"{node}: {error}{self._hint(error.cause)}")
                 continue
@@ -126,6 +130,8 @@ class ApiClient:
             if reply.status >= 500:
                 # With status 503 the node did not carry out the request. With any other it may have.
                 maybe |= reply.status != 503
+                if answer.get("unknown") is not False:
+                    on_lost(node)
                 failures.append(f"{node}: {text}")
                 continue
             self._first = number

@@ -60,6 +60,18 @@ class ClusterFile(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, NodeAddress]
 
 
+class OwnCluster(msgspec.Struct, frozen=True):
+    """What a process of a remote worker has learned of its cluster (worker/remote_cluster.py)."""
+
+    cluster_id: str
+    has_marks: bool
+
+
+own_clusters: dict[str, OwnCluster] = {}
+"""Has one item in a process of a remote worker, and in its forked children. The key is the worker's token, which
+only that cluster takes, at whichever address."""
+
+
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """How a client reaches its cluster."""
 
@@ -75,6 +87,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     wake_ports: tuple[int, ...] = ()
     is_of_dev: bool = False
     """Whether `oncekeeper dev` has made it. Each start of `dev` makes a new cluster in the same directory."""
+    own: OwnCluster | None = None
+    """Set in a process of one of the cluster's remote workers. Then the client uses the log through a node."""
 
     @property
     def addresses(self) -> list[str]:
@@ -134,7 +148,10 @@ def find_cluster(
         os.fspath(given) if given is not None else _variable(environ, CLUSTER_VARIABLE) or DIRECTORY_DEFAULT
     )
     if name.startswith(("http://", "https://")):
-        return _by_addresses(name, _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE))
+        found = _by_addresses(name, _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE))
+        if (own := own_clusters.get(found.token)) is not None:
+            return msgspec.structs.replace(found, cluster_id=own.cluster_id, own=own)
+        return found
     if (url := _URL.match(name)) is not None:
         # Name only the scheme, because the rest may have a password.
         raise NoCluster(

@@ -13,12 +13,15 @@ from typing import Final, NamedTuple, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.reach import Reach
 from oncekeeper.message.formats import too_new
 
 FORMAT: Final = 1
+RESTORE_MARK: Final = keyed_id("+restored", "")  # no user's queue begins with "+"
+"""The id of a result by which a restore ends the nodes of before (node/session/generation.py)."""
 
 
 class Progress(NamedTuple):

@@ -8,11 +8,11 @@ position* of the partition forwards. All tasks below this position have ended, o
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Protocol, runtime_checkable
+from typing import Annotated, Literal, Protocol, runtime_checkable
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId, id_text, keyed_id
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.envelope import TaskBatch
 
@@ -106,11 +106,52 @@ class TaskResult(msgspec.Struct, frozen=True):
     text: bytes  # JSON
 
 
+class FirstResult(TaskResult, frozen=True):
+    """A result that replaces no earlier one of the same id, in a log that has marks."""
+
+
+CheckedId = (
+    Annotated[int, msgspec.Meta(ge=1, le=RANGE_ID_MAX)]
+    | Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+)
+"""A TaskId whose form a decoder checks."""
+
+
+class RecordName(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Names a record about the submits of a task (oncekeeper/submits/owned_records.py): its mark ("returned"), a
+    note ("submitted"), or an early record."""
+
+    kind: Literal["returned", "submitted", "early"]
+    task: CheckedId
+    fence: int = 0
+    """Of the run that wrote the note. For a mark: of the run whose notes it replaces."""
+    number: int = 0
+    home: str = ""
+    """The id of the cluster that runs the task, if the record is in the log of another cluster."""
+
+    @property
+    def id(self) -> bytes:
+        """The id under which the log stores the record. No user's queue begins with "+"."""
+        task = id_text(self.task)
+        if self.kind == "returned":
+            return keyed_id("+returned", f"{self.home}/{task}")
+        if self.kind == "early":
+            return keyed_id("+early", f"{self.home}/{task}/{self.number}")
+        return keyed_id("+submitted", f"{task}/{self.fence}/{self.number}")
+
+
+class SubmitNote(TaskResult, frozen=True):
+    """Has tasks that a handler has submitted, and that are not stored yet. The log stores it like a result."""
+
+    name: RecordName
+
+
 class ReturnMark(TaskResult, frozen=True):
     """Says that a task has submitted others. The log stores it like a result, under an id of its own."""
 
     replaces: Ids = Ids()
     """Results that are not needed any more."""
+    name: RecordName | None = None
 
 
 class LogMissing(LogUnusable):

@@ -6,7 +6,7 @@ import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
 from copy import copy
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.errors import LogUnusable, SubmitFailed
@@ -22,8 +22,9 @@ T = TypeVar("T")
 class LogHandle:
     """Opens the log when it is first needed, and lets one thread at a time use it."""
 
-    def __init__(self, plugin: LogPlugin, watch: ClusterWatch) -> None:
-        self.is_file = plugin.is_of_one_machine
+    def __init__(self, plugin: LogPlugin | TaskLog, watch: ClusterWatch) -> None:
+        """``plugin`` opens the log of a cluster that was given by its directory. Otherwise it is the log itself."""
+        self.is_file = watch.cluster.log is not None and cast(LogPlugin, plugin).is_of_one_machine
         # Reentrant, because a signal handler may fork while its thread holds it.
         self.lock = threading.RLock()
         self._plugin = plugin
@@ -66,9 +67,10 @@ class LogHandle:
                 self._is_in_use = was_in_use
 
     def _open(self) -> TaskLog:
-        assert self._place is not None
+        if self._place is None:
+            return cast(TaskLog, self._plugin)
         try:
-            return self._plugin.open(self._place, create=False)
+            return cast(LogPlugin, self._plugin).open(self._place, create=False)
         except LogUnusable as error:
             if self.is_file:
                 raise  # the file is missing or damaged, so trying again will not help

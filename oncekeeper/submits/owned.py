@@ -20,9 +20,9 @@ work that submitted them takes effect, and dropped if it does not:
 (oncekeeper/sql/transactions.py). oncekeeper/submits/owned_records.py says how marks, notes and early records keep
 another attempt from storing the same tasks again.
 
-Kafka has no such records, and neither has a client that sends its tasks to a node. There the tasks get keys made
-of the running task's id and of their arguments. Another attempt submits the same keys again, and the cluster
-runs each key once. A submit that would need a note is stored at once there, unless an outbox takes it.
+Kafka has no such records, and neither has a client with only the addresses of another cluster. There the tasks
+get keys made of the running task's id and of their arguments. Another attempt submits the same keys again, and the
+cluster runs each key once. A submit that would need a note is stored at once there, unless an outbox takes it.
 
 Elsewhere the ids are not derived from the parent's id: another attempt could submit different tasks under the same
 ids, and these would be lost.
@@ -57,14 +57,14 @@ from itertools import count
 from typing import Any, NamedTuple, cast
 
 from oncekeeper.context import CurrentTask, Holding, Phase, attempt_of, running_task
-from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.keys import known_keys
 from oncekeeper.log.port import KeyedLog, ResultLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
-from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_id, note_of
+from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
 
 TOGETHER_MAX = 65_536
 """The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
@@ -563,9 +563,8 @@ class OwnedTasks:
                 is_home = self._is_home(client)
                 if (early := self._early.get(_cluster_of(client))) is not None:
                     batches = early.not_stored(batches)
-                notes = ids_of(note_id(self.task.id, self.task.fence, at) for at in range(self._notes))
-                home = "" if is_home else self._home
-                mark = mark_of(self.task.id, self.task.handler, home, notes if is_home else NO_IDS)
+                home, notes = ("", self._notes) if is_home else (self._home, 0)
+                mark = mark_of(self.task.id, self.task.handler, home, self.task.fence, notes)
                 # If the mark exists already in another cluster, the worker of an earlier attempt has died before it
                 # stored the rest here.
                 if not client.put_owned(batches, mark, self.task if is_home else None) and is_home:

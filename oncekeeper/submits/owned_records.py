@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count, groupby
@@ -23,16 +24,18 @@ from typing import Protocol, TypeVar, cast
 import msgspec
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.dedup.ids import KEY_BYTES, NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
+from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.errors import LogUnusable, SubmitFailed
-from oncekeeper.log.port import ResultLog, ReturnMark, TaskLog, TaskResult
+from oncekeeper.log.port import RecordName, ResultLog, ReturnMark, SubmitNote, TaskLog, TaskResult
 from oncekeeper.message.envelope import TaskBatch, decode_batch, encode_batch
 from oncekeeper.message.formats import too_new
 
 T = TypeVar("T")
 
 EARLY_FORMAT = 1
+NO_BATCHES = b"[]"  # the text of an erased note
 _NOTES = 64  # how many notes are looked up at once
+_NOTE_BEGINS = re.compile(rb'\[\{"v":\d+,"queue":"[^"]+","handler":"')
 
 
 class OwnedStore(Protocol):
@@ -74,28 +77,38 @@ def digest_of(handler: str, body: bytes) -> str:
 # --- marks ------------------------------------------------------------------------------------------------------
 
 
-def mark_of(task_id: TaskId, handler: str, home: str = "", replaces: Ids = NO_IDS) -> ReturnMark:
-    """Returns a new mark of this task. ``replaces``: notes that are not needed any more.
+def mark_of(task_id: TaskId, handler: str, home: str = "", fence: int = 0, notes: int = 0) -> ReturnMark:
+    """Returns a new mark of this task. It replaces the first ``notes`` notes of the run under ``fence``.
 
     ``home``: the id of the cluster that runs the task, if the mark is for the log of another cluster. That cluster
     has other tasks with the same ids."""
-    # No user's queue begins with "+".
-    mark_id = keyed_id("+returned", f"{home}/{id_text(task_id)}")
-    return ReturnMark(mark_id, handler, b'"%b"' % os.urandom(8).hex().encode(), replaces)
+    name = RecordName("returned", task_id, fence, home=home)
+    text = b'"%b"' % os.urandom(8).hex().encode()
+    return ReturnMark(name.id, handler, text, note_ids(task_id, fence, notes), name)
 
 
 # --- notes ------------------------------------------------------------------------------------------------------
 
 
 def note_id(task_id: TaskId, fence: int, number: int) -> bytes:
-    return keyed_id("+submitted", f"{id_text(task_id)}/{fence}/{number}")
+    return RecordName("submitted", task_id, fence, number).id
+
+
+def note_ids(task_id: TaskId, fence: int, notes: int) -> Ids:
+    return Ids(keys=tuple(note_id(task_id, fence, number) for number in range(notes)))
+
+
+def is_note(result: TaskResult) -> bool:
+    """Whether something that the log keeps like a result is a note with tasks. Only its text tells."""
+    return isinstance(result.id, bytes) and _NOTE_BEGINS.match(result.text) is not None
 
 
 def note_of(task: CurrentTask, number: int, batches: Sequence[TaskBatch]) -> TaskResult:
     """Returns a note. A note without batches erases the earlier note of the same number. The empty note must stay
     in the log, because ``noted`` stops reading at a long gap in the numbers."""
     text = b"[%b]" % b",".join(map(encode_batch, batches))
-    return TaskResult(note_id(task.id, task.fence, number), task.handler, text)
+    name = RecordName("submitted", task.id, task.fence, number)
+    return SubmitNote(name.id, task.handler, text, name)
 
 
 def noted(log: ResultLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
@@ -106,15 +119,18 @@ def noted(log: ResultLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
 
 def erase_notes(log: ResultLog, task: CurrentTask) -> None:
     """Erases the notes of the run under ``task.fence``."""
-    if numbers := [number for number, text in _notes(log, task.id, task.fence) if text != b"[]"]:
+    if numbers := [number for number, text in _notes(log, task.id, task.fence) if text != NO_BATCHES]:
         log.keep_results([note_of(task, number, ()) for number in numbers])
 
 
 def _notes(log: ResultLog, task_id: TaskId, fence: int) -> Iterator[tuple[int, bytes]]:
     """Yields the number and the text of each note."""
+    by_names = getattr(log, "kept_notes", None)  # a remote worker's log (oncekeeper/storing/remote_log.py)
     for first in count(0, _NOTES):
-        ids = {number: note_id(task_id, fence, number) for number in range(first, first + _NOTES)}
-        texts = {each.id: each.text for each in log.kept_results(ids_of(ids.values()))}
+        names = [RecordName("submitted", task_id, fence, number) for number in range(first, first + _NOTES)]
+        ids = {name.number: name.id for name in names}
+        kept = log.kept_results(ids_of(ids.values())) if by_names is None else by_names(names)
+        texts = {each.id: each.text for each in kept}
         if not texts:
             return
         # A number may be missing, because its submit failed.
@@ -231,7 +247,8 @@ class EarlyTasks:
             return
         text = msgspec.json.encode(_Listed(EARLY_FORMAT, listed))
         for number in count(self._records):  # a number is taken if a worker that lost its claim still runs
-            record = EarlyRecord(self._record_id(number), self._task.handler, text)
+            name = RecordName("early", self._task.id, number=number, home=self._home)
+            record = EarlyRecord(name.id, self._task.handler, text, name=name)
             if self._client.put_owned(batches, record, self._task):
                 self._records = number + 1
                 break
@@ -243,7 +260,7 @@ def _digest(queue: str, handler: str, body: bytes) -> str:
 
 
 def _early_id(home: str, task_id: TaskId, number: int) -> bytes:
-    return keyed_id("+early", f"{home}/{id_text(task_id)}/{number}")
+    return RecordName("early", task_id, number=number, home=home).id
 
 
 # --- all records of a task --------------------------------------------------------------------------------------

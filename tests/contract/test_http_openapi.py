@@ -99,6 +99,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
             {"handlers": ["shop.pulled"], "request": "7f5b9c1e-3a52-4d0e-9d3c-0f6a3f0d7a11", "wait_ms": 0},
         ),
         "pull_answers": ("/v1/pull/answers", {"answers": [{"task": "4", "fence": 1, "ended": "done"}]}),
+        "log": ("/v1/log", {"call": "handlers", "ids": [2]}),
         "pull_extend": ("/v1/pull/extend", {"task": "4", "fence": 1, "ttr_ms": 1}),
         "rule": ("/v1/suspects/rule", {"ids": ["4"], "fences": [], "verdict": "executed"}),
         "check": ("/v1/suspects/check", {"ids": ["6"], "fences": []}),

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -115,6 +115,7 @@ class FakeNode:
         self.on_stop: Callable[[TaskId], object] = lambda task_id: None
         self.outbox: OutboxLook | None = None
         self.stalls: tuple[Stall, ...] = ()
+        self.woken: set[int] = set()
         self.quorum = True
         self.unknown = False
         self.append_raises: Exception | None = None
@@ -195,6 +196,14 @@ class FakeNode:
 
     async def with_log(self, work: Callable[[TaskLog], T]) -> T:
         return work(self.log)
+
+    async def write_log(self, work: Callable[[TaskLog], T]) -> T:
+        if self.append_raises is not None:
+            raise self.append_raises
+        return work(self.log)
+
+    def wake(self, partitions: Collection[int]) -> None:
+        self.woken.update(partitions)
 
     async def ask_peer(
         self, node: str, method: str, path: str, body: Any = None, *, timeout_ms: int = 1500

@@ -39,6 +39,7 @@ from oncekeeper.log.port import (
     RESULTS_KEPT_MS,
     Appended,
     Fetched,
+    FirstResult,
     Gap,
     Item,
     Located,
@@ -68,6 +69,10 @@ _HEADS = 5000  # rows that ``heads`` reads at once
 _SIFTED = 500  # rows that ``sift`` decodes at once
 _RESULT = "result"
 _RESULT_ROWS = 128  # in one statement; older versions of SQLite take 999 values
+_KEEP_FIRST = (
+    "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
+    " ON CONFLICT (id, kind) DO NOTHING"
+)
 _SWAP_GENERATION = (
     "INSERT INTO meta VALUES ('generation', ?)"
     " ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ?"
@@ -180,11 +185,7 @@ class TableLog:
         pieces = self._assigned(batches)
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
-            database.executemany(
-                "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
-                " ON CONFLICT (id, kind) DO NOTHING",
-                [(self._below_results(), *row)],
-            )
+            database.executemany(_KEEP_FIRST, [(self._below_results(), *row)])
             ((text,),) = self._rows("SELECT message FROM aside WHERE id = ? AND kind = ?", row[:2])
             if text != mark.text:
                 return None
@@ -504,6 +505,9 @@ class TableLog:
         now_ms = self._clock_ms()
         tasks = [ParkedTask(_RESULT, each.id, each.text, each.handler, now_ms) for each in results]
         rows = [(0, *self._parked_row(task)) for task in seal_parked(self.ring, tasks)]
+        firsts = [row for row, each in zip(rows, results, strict=True) if type(each) is FirstResult]
+        if firsts:
+            rows = [row for row, each in zip(rows, results, strict=True) if type(each) is not FirstResult]
         values = list(chain.from_iterable(rows))
         with self._write(alone=False) as database:
             # On PostgreSQL, this call checks that the server was not restarted.
@@ -517,6 +521,9 @@ class TableLog:
                 count = min(_RESULT_ROWS, 1 << (len(rows) - at).bit_length() - 1)
                 database.execute(_keep_results(count), values[6 * at : 6 * (at + count)])
                 at += count
+            if firsts:
+                below = first - len(rows)
+                database.executemany(_KEEP_FIRST, [(below - at, *row[1:]) for at, row in enumerate(firsts)])
 
     def _below_results(self) -> int:
         """Returns the place for a new result. The newest one is the lowest."""

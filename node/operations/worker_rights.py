@@ -1,0 +1,49 @@
+"""Decides whether a worker's token, which may be limited to some queues, may touch the records of a task.
+
+A mark or a note makes a task count as executed, and a result feeds other tasks. So the node does not believe what a
+request says about a task's queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.errors import KeyConflict
+from oncekeeper.log.port import TaskLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.operations.delayed_tasks import places_of
+from oncekeeper.node.operations.lookup import message_of
+
+OTHER_TASK = "nothing was stored, because a key belongs to a task that asks for something else"
+"""Stands in place of a conflict's text, which quotes the body of that task."""
+
+
+async def check_own(node: NodeApi, queues: frozenset[str], task_ids: Collection[TaskId]) -> None:
+    """Raises ApiError 403 unless all these tasks are in ``queues``. Empty ``queues`` allow every task."""
+    if not queues or not task_ids:
+        return
+    foreign = await node.with_log(partial(_first_foreign, queues, task_ids))
+    if foreign is not None:
+        text = f"this token is only for the queues {', '.join(sorted(queues))}, and they have no task"
+        raise ApiError(403, f"{text} {id_text(foreign)}", "id")
+
+
+def _first_foreign(queues: frozenset[str], task_ids: Collection[TaskId], log: TaskLog) -> TaskId | None:
+    for task_id in task_ids:
+        found = {place.batch.queue for place in places_of(log, task_id)}
+        if not found and (parked := message_of(log.find_parked(ids_of([task_id])))) is not None:
+            found = {parked.queue}
+        # All copies count, because the worker may have submitted one with this id itself.
+        if not found or not found <= queues:
+            return task_id
+    return None
+
+
+def shown_conflict(error: KeyConflict, queues: frozenset[str], batches: Collection[TaskBatch]) -> ApiError:
+    """Returns the answer to a conflict among the keys of ``batches``, without bodies of other queues' tasks."""
+    hidden = {key for batch in batches if queues and batch.queue not in queues for key in batch.keys}
+    standing = {key: body for key, body in error.standing.items() if key not in hidden}
+    return ApiError(409, OTHER_TASK if hidden else str(error), "key", standing=standing)

@@ -1,0 +1,109 @@
+"""What the handlers of a remote worker ask of the task log, and what a node answers (``POST /v1/log``).
+
+oncekeeper/storing/remote_log.py sends these calls, and node/operations/worker_log.py carries them out. Each call
+can safely be repeated. A record comes with its name instead of its id, so that the node knows whose record it is.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.log.port import CheckedId, RecordName
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, BODY_BYTES_MAX, NAME
+
+PATH: Final = "/v1/log"
+CALL_BYTES_MAX: Final = 384 << 20
+"""Enough for all that a handler may hold back (oncekeeper/submits/owned.py), also in base64."""
+CALL_TASKS_MAX: Final = 1 << 20
+ASKED_MAX: Final = BATCH_TASKS_MAX
+"""The most tasks or notes that one call may ask about."""
+
+Batches = Annotated[list[msgspec.Raw], Meta(description="rows of tasks, as the log stores them")]
+HandlerName = Annotated[str, Meta(pattern=f"^{NAME.pattern}$(?!\\n)")]
+Text = Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)]
+
+
+class _Call(msgspec.Struct, tag_field="call", forbid_unknown_fields=True):
+    pass
+
+
+class DescribeLog(_Call, tag="describe"):
+    """Asks for `cluster_id` and `has_marks`."""
+
+
+class AppendTasks(_Call, tag="append"):
+    """Stores new tasks. The answer has `known`."""
+
+    batches: Batches
+
+
+class AppendOnce(_Call, tag="append_once"):
+    """Stores new tasks with a mark or an early record, and deletes the first `notes` notes of the task's run under
+    the name's fence. The answer has `is_stored`."""
+
+    batches: Batches
+    name: RecordName
+    handler: HandlerName
+    text: Text
+    notes: Annotated[int, Meta(ge=0, le=CALL_TASKS_MAX)] = 0
+
+
+class CheckTasks(_Call, tag="check"):
+    """Refuses tasks that are too large for the log, or whose keys other tasks have. The answer has `known`."""
+
+    batches: Batches
+
+
+class SentResult(msgspec.Struct):
+    id: CheckedId
+    handler: HandlerName
+    text: Text
+
+
+class SentNote(msgspec.Struct):
+    name: RecordName
+    handler: HandlerName
+    text: bytes
+
+
+class KeepResults(_Call, tag="keep"):
+    """Stores results and notes, all or none."""
+
+    results: list[SentResult]
+    notes: list[SentNote]
+
+
+class ReadResults(_Call, tag="results"):
+    """Asks for results, marks and early records. The answer has `results` for the first `read` ids."""
+
+    ids: Annotated[list[CheckedId], Meta(max_length=ASKED_MAX)]
+
+
+class ReadNotes(_Call, tag="notes"):
+    """The answer has `results` for the first `read` names."""
+
+    names: Annotated[list[RecordName], Meta(max_length=ASKED_MAX)]
+
+
+class FindHandlers(_Call, tag="handlers"):
+    """The answer has `handlers` for those of the tasks that are in the log."""
+
+    ids: Annotated[list[CheckedId], Meta(max_length=ASKED_MAX)]
+
+
+LogCall = (
+    DescribeLog | AppendTasks | AppendOnce | CheckTasks | KeepResults | ReadResults | ReadNotes | FindHandlers
+)
+
+
+class LogAnswer(msgspec.Struct, omit_defaults=True):
+    cluster_id: str = ""
+    has_marks: bool = False
+    known: tuple[CheckedId, ...] = ()
+    is_stored: bool = False
+    results: tuple[tuple[CheckedId, str, bytes], ...] = ()
+    read: int = 0
+    handlers: tuple[tuple[CheckedId, str], ...] = ()

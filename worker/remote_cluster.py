@@ -1,0 +1,39 @@
+"""Prepares a process of a remote worker, so that its clients reach the task log through the nodes."""
+
+from __future__ import annotations
+
+import time
+
+from oncekeeper.connection.api_client import ApiClient
+from oncekeeper.connection.discovery import OwnCluster, find_cluster, own_clusters, tls_context
+from oncekeeper.errors import LogUnusable, Refused
+from oncekeeper.storing.remote_log import WorkersLog
+
+REACH_S = 60.0
+AGAIN_S = 0.2
+
+
+def learn_cluster() -> None:
+    """Asks a node for the cluster's id, and for the kind of its log. Raises NoCluster, or LogUnusable if no node
+    tells within REACH_S.
+
+    Call it before the application is imported, which may make a client. No handler may run without the id: the
+    marks of ``checks.sql`` have it, so a check elsewhere would not find them.
+    """
+    cluster = find_cluster()
+    tls = tls_context(cluster.ca) if any(url.startswith("https") for url in cluster.urls) else None
+    nodes = ApiClient(cluster.addresses, cluster.token, tls, str(cluster))
+    until = time.monotonic() + REACH_S
+    try:
+        while True:
+            try:
+                told = WorkersLog(lambda: nodes).describe()
+                break
+            except LogUnusable as error:
+                is_wrong_token = isinstance(error.__cause__, Refused) and error.__cause__.status in (401, 403)
+                if is_wrong_token or time.monotonic() > until:
+                    raise
+            time.sleep(AGAIN_S)
+    finally:
+        nodes.close()
+    own_clusters[cluster.token] = OwnCluster(told.cluster_id, told.has_marks)
