@@ -262,7 +262,8 @@ class Recovery:
             leaps -= len(some)
 
     async def _close_sessions(self) -> None:
-        for number in list(self.ledger.sessions):
+        # Leases, too. Their workers have forgotten tasks that this ledger still has as claimed.
+        for number in [*self.ledger.sessions, *self.ledger.leases]:
             await self.proposer.propose((Leave(number),))
 
     # --- tasks that wait ----------------------------------------------------------------------------------------

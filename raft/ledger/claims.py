@@ -7,6 +7,9 @@
     claimed       --DEAD-->     dead
     claimed       --DOUBT-->    suspect
 
+A session may also claim ids for a remote worker. Then the worker's lease holds the claim, and any node may settle
+it in the lease's name (raft/ledger/leases.py).
+
 A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py).
 
 The fence of a claim is the index of its log entry. One entry never grants an id twice: if the same entry freed the
@@ -40,6 +43,7 @@ from oncekeeper.raft.ledger.commands import (
     Suspected,
     Testified,
 )
+from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
@@ -57,15 +61,16 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
     spans: list[Span] = []
-    if command.session not in state.sessions:
+    holder = _holder(state, command)
+    if command.session not in state.sessions or (holder != command.session and holder not in state.leases):
         if total:
             put(spans, total, Outcome.LAPSED)
         return Answered(tuple(spans))
     state.check_room("ids", ids)
-    held = state.open[command.session]
+    held = state.open[holder]
     if held.count + total > state.settings.session_claims_max:
         reject(
-            f"ids: session {command.session} has {held.count} open claims; with {total} more it would pass "
+            f"ids: session {holder} has {held.count} open claims; with {total} more it would pass "
             f"session_claims_max={state.settings.session_claims_max}: settle first"
         )
     budget = _Budget(NO_LIMIT, 0)
@@ -88,6 +93,10 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         else:
             state.limits.satisfied(waiter)
     return Answered(tuple(spans))
+
+
+def _holder(state: LedgerState, command: Claim) -> int:
+    return command.lease if command.lease and state.version >= LEASES_SINCE else command.session
 
 
 @dataclass(slots=True)
@@ -115,7 +124,7 @@ def _grant(
     if granted:
         ids = ids.part(0, granted)
         attempt = 1 if old is None else old.attempt
-        state.move(ids, granted, old, OpenClaim(state.index, command.session, attempt))
+        state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt))
         put(spans, granted, Outcome.GRANTED, state.index, attempt)
         if command.scopes and state.version >= 2:
             state.limits.charge(ids, granted, command.scopes, state.index, command.start_within_ms)
@@ -147,7 +156,8 @@ def _claim_parts(state: LedgerState, command: Claim, budget: _Budget, spans: lis
 def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Outcome, int, int]:
     """Returns the answer (outcome, fence, detail) of a Claim to an id with this value."""
     if isinstance(value, OpenClaim):
-        if value.session != command.session:
+        # A claim for a lease is never granted twice, because two nodes would send the task to the worker.
+        if not value.session == command.session == _holder(state, command):
             return Outcome.HELD, 0, value.session
         if command.attempt not in (0, value.attempt):
             return Outcome.STALE, 0, value.attempt
@@ -242,7 +252,7 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
 
 
 def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, claim: OpenClaim) -> None:
-    session = state.sessions.get(claim.session)
+    session = state.holder(claim.session)
     if session is None:
         raise LedgerCorrupt(f"fence {claim.fence} is claimed by session {claim.session}, which is not live")
     suspect = Suspect(
@@ -286,7 +296,7 @@ def _settle_late(
     taken = take_word(state, ids, count, suspect, suspect.incarnation, word)
     if not taken:
         return Outcome.FENCED
-    return Outcome.SETTLED if session in state.sessions else Outcome.LAPSED
+    return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED
 
 
 def _repeated(settlement: Settlement, value: TaskValue) -> bool:

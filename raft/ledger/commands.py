@@ -107,7 +107,28 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag="H"):
 
 
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag="L"):
-    session: int
+    session: int  # or a lease
+
+
+class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
+    """Gives a remote worker a lease, or renews the one that it ``continues``. Version 6."""
+
+    name: str  # no other worker or node ever has it
+    incarnation: int  # grows with each lease that the worker loses
+    timeout_ms: int  # the lease lapses after this much ledger time without a renewal
+    continues: int = 0
+    queues: tuple[str, ...] = ()  # whose tasks the worker takes; empty: those of all queues
+    code: bytes = b""  # a digest of ``handlers`` and ``scope``
+    handlers: bytes = b""  # only nodes read them; may be empty if the ledger has this code
+    scope: tuple[str, ...] = ()  # the queues whose handlers its token may declare; empty: all
+    host: str = ""
+    release: str = ""
+
+
+class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
+    """Renews those of the leases that are live. Version 6."""
+
+    leases: tuple[int, ...]
 
 
 class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
@@ -162,6 +183,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     lane: int = 0  # for which of the node's pools of workers (raft/ledger/waiting_line.py). Version 6
     since_ms: int = 0  # with ``rank``: the turn of the oldest task, in the line for the limits. Version 6
     rank: int = 0
+    lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
@@ -379,7 +401,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew | Close
+    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
@@ -462,6 +484,14 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     why: str  # "left", "lapsed", "replaced"
 
 
+class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
+    """``session`` is the lease of a remote worker, and ``node`` its name."""
+
+
+class LeaseClosed(SessionClosed, frozen=True, array_like=True, tag="lc"):
+    pass
+
+
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     ids: Ids
     fence: int
@@ -525,7 +555,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
 
 Event = (
     SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
-    | LettersClosed
+    | LettersClosed | LeaseOpened | LeaseClosed
     | LimitChanged | ScheduleChanged
 )  # fmt: skip
 

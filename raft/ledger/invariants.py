@@ -8,7 +8,7 @@ from __future__ import annotations
 from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, OpenClaim, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
+from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerCorrupt, LedgerState, TaskValue
 
 
 def check_invariants(state: LedgerState) -> None:
@@ -29,6 +29,7 @@ def check_invariants(state: LedgerState) -> None:
     _require(held == state.held, f"held={state.held} must be {held}")
     _check_indexes(state, by_home)
     _check_sessions(state)
+    _check_leases(state)
     _check_schedules(state)
     _check_limits(state)
     for ids, past in state.pasts.items():
@@ -47,12 +48,13 @@ def _check_value(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     _require(all(start + count <= state.next_id for start, count in ids.runs), f"{where} is not allocated")
     _require(all(len(key) == KEY_BYTES for key in ids.keys), f"{where} has a malformed key")
     if isinstance(value, OpenClaim):
-        _require(value.session in state.sessions, f"{where} is claimed by a session that is not live")
+        _require(state.holder(value.session) is not None, f"{where} is claimed by a session that is not live")
         _require(value.attempt >= 1 and value.fence >= 1, f"{where} has no attempt or fence")
     elif isinstance(value, Suspect):
         _require(value.since_ms <= state.now_ms, f"{where} is from after now_ms={state.now_ms}")
-        _require(value.session <= state.last_session, f"{where} names a session that never was")
-        _require(value.session not in state.sessions or value.why == "doubt", f"{where} has a live session")
+        last = LEASES_FROM + state.leases_given if value.session > LEASES_FROM else state.last_session
+        _require(value.session <= last, f"{where} names a session that never was")
+        _require(state.holder(value.session) is None or value.why == "doubt", f"{where} has a live session")
     else:
         _require(value.at_ms <= state.now_ms, f"{where} is from after now_ms={state.now_ms}")
 
@@ -76,7 +78,9 @@ def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> N
 
 
 def _check_sessions(state: LedgerState) -> None:
-    _require(set(state.sessions) == set(state.open), "each live session must have its index of claims")
+    _require(
+        {*state.sessions, *state.leases} == set(state.open), "each live holder must have its index of claims"
+    )
     _require(
         state.session_of == {session.node: number for number, session in state.sessions.items()},
         "a node must have at most one live session",
@@ -88,6 +92,18 @@ def _check_sessions(state: LedgerState) -> None:
             state.nodes[session.node].incarnation == session.incarnation,
             f"{session.node} has a newer incarnation",
         )
+
+
+def _check_leases(state: LedgerState) -> None:
+    by_name = {lease.node: number for number, lease in state.leases.items()}
+    _require(
+        state.lease_of == by_name and len(by_name) == len(state.leases), "a worker has one lease at most"
+    )
+    for number, lease in state.leases.items():
+        _require(0 < number - LEASES_FROM <= state.leases_given, f"lease {number} was never given")
+        _require(lease.expires_ms > state.now_ms, f"lease {number} should have lapsed")
+        _require(lease.code in state.codes, f"the code of lease {number} is forgotten")
+    _require(bool(state.codes) == bool(state.leases_given), "the last code must be kept")
 
 
 def _check_schedules(state: LedgerState) -> None:

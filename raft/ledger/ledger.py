@@ -31,6 +31,7 @@ from oncekeeper.raft.ledger.access import put_access
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
 from oncekeeper.raft.ledger.invariants import check_invariants
+from oncekeeper.raft.ledger.leases import enlist, keep
 from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
 from oncekeeper.raft.ledger.renewal import renew
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
@@ -60,6 +61,8 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Join: ledger_sessions.join,
     c.Leave: ledger_sessions.leave,
     c.Lapse: ledger_sessions.lapse,
+    c.Enlist: enlist,
+    c.Keep: keep,
     c.RaiseVersion: raise_version,
     c.AllocateIds: ledger_registry.allocate_ids,
     c.StartIds: ledger_registry.start_ids,
@@ -216,7 +219,8 @@ class Ledger(LedgerReads):
 
         For a large state it covers only numbers, such as the index and the counts, and not the ids."""
         state = self._state
-        if state.states.runs + state.executed.keyed_count + state.tokens.spans <= CHECKSUM_ITEMS_MAX:
+        items = state.states.runs + state.executed.keyed_count + state.tokens.spans + len(state.leases)
+        if items <= CHECKSUM_ITEMS_MAX:
             return self.digest()
         numbers = (
             state.version,

@@ -24,6 +24,8 @@ from oncekeeper.raft.ledger.state import (
     QueueSetting,
     Schedule,
     Session,
+    WorkerCode,
+    WorkerLease,
     put,
 )
 from oncekeeper.raft.ledger.suspects import open_claims, standing
@@ -103,6 +105,21 @@ class LedgerReads:
         """The live sessions, by number. ``apply`` changes this mapping; ``restore`` makes a new one."""
         return MappingProxyType(self._state.sessions)
 
+    @property
+    def leases(self) -> Mapping[int, WorkerLease]:
+        """The live leases of remote workers, by number."""
+        return MappingProxyType(self._state.leases)
+
+    @property
+    def codes(self) -> Mapping[bytes, WorkerCode]:
+        """What remote workers have declared, by digest. It is empty only if there has never been such a worker."""
+        return MappingProxyType(self._state.codes)
+
+    def claimed_by(self, holder: int) -> int:
+        """Returns how many open claims a session or lease has."""
+        held = self._state.open.get(holder)
+        return 0 if held is None else held.count
+
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
 
@@ -157,7 +174,7 @@ class LedgerReads:
             ((_, _, outcome),) = self._state.unknown(ids)
             return TaskState(outcome.name.lower(), attempt=1 if outcome is Outcome.NEW else 0)
         if isinstance(value, OpenClaim):
-            holder = self._state.sessions[value.session]
+            holder = self._state.sessions.get(value.session) or self._state.leases[value.session]
             return TaskState(
                 "claimed", value.fence, value.session, holder.node, holder.incarnation, value.attempt
             )
@@ -210,6 +227,11 @@ class LedgerReads:
         for count, value in self._state.states.spans(ids):
             found.append((count, value if isinstance(value, Suspect) else None))
         return found
+
+    def claims(self, ids: Ids) -> list[tuple[int, OpenClaim | None]]:
+        """Returns (count, open claim or None) for the ids in their order."""
+        spans = self._state.states.spans(ids)
+        return [(count, value if isinstance(value, OpenClaim) else None) for count, value in spans]
 
     def pasts(self, ids: Ids) -> list[tuple[int, Past]]:
         """Returns (count, past) for the ids in their order; ``count`` neighbours share one answer."""

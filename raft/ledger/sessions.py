@@ -32,6 +32,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionClosed,
     SessionOpened,
 )
+from oncekeeper.raft.ledger.leases import close_lease, lapse_leases
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     NodeSeen,
@@ -133,6 +134,9 @@ def lapse(state: LedgerState, command: Lapse) -> Done | Gone | Renewed:
 
 def leave(state: LedgerState, command: Leave) -> Done | Gone:
     check_number("session", command.session, 0, 2**63 - 1)
+    if (lease := state.leases.get(command.session)) is not None:
+        close_lease(state, lease, "left")
+        return Done()
     session = state.sessions.get(command.session)
     if session is None:
         return Gone(command.session)
@@ -164,6 +168,7 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     for session in sorted(state.sessions.values(), key=lambda each: each.session):
         if session.expires_ms <= state.now_ms:
             close(state, session, "lapsed")
+    lapse_leases(state)
     state.limits.tick(state.now_ms, state.sessions)
     state.tokens.retire(state.now_ms)
     step = state.now_ms // state.FORGET_STEP_MS

@@ -39,6 +39,8 @@ from oncekeeper.raft.ledger.state import (
     Schedule,
     Session,
     TaskValue,
+    WorkerCode,
+    WorkerLease,
 )
 from oncekeeper.raft.ledger.tokens import ProposerRow
 from oncekeeper.raft.ledger.waiting_line import LinePlace
@@ -73,9 +75,12 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     access: tuple[tuple[str, Access], ...] = ()
     pasts: tuple[tuple[Ids, Past], ...] = ()
     places: tuple[LinePlace, ...] = ()
+    leases: tuple[WorkerLease, ...] = ()
+    leases_given: int = 0
+    codes: tuple[tuple[bytes, WorkerCode], ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (24, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (27, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 _SETTINGS_AT = _Body.__struct_fields__.index("settings")
@@ -153,6 +158,9 @@ def freeze(state: LedgerState) -> FrozenState:
         access=tuple(sorted(state.access.items())),
         pasts=tuple(state.pasts.items()),
         places=tuple(state.limits.line.places),
+        leases=tuple(state.leases[number] for number in sorted(state.leases)),
+        leases_given=state.leases_given,
+        codes=tuple(sorted(state.codes.items())),
     )
     row = list(astuple(body)[:body_fields])
     row[_SETTINGS_AT] = astuple(state.settings)[:setting_fields]
@@ -225,6 +233,11 @@ def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> Ledger
         state.sessions[session.session] = session
         state.session_of[session.node] = session.session
         state.open[session.session] = Held()
+    state.leases_given, state.codes = body.leases_given, dict(body.codes)
+    for lease in body.leases:
+        state.leases[lease.session] = lease
+        state.lease_of[lease.node] = lease.session
+        state.open[lease.session] = Held()
     try:
         _load_states(state, body)
     except (IndexError, KeyError) as error:

@@ -41,6 +41,8 @@ TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed
 
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
+LEASES_FROM = 1 << 48
+"""The numbers of sessions are below this, and those of leases above it."""
 NAME_CHARS_MAX = 256
 TEXT_BYTES_MAX = 4096
 
@@ -97,6 +99,30 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
     consumes: bool
     http: str
+
+
+class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
+    """The lease of a remote worker (raft/ledger/leases.py). Its first fields are named as those of a Session,
+    because claims and suspects name both in the same way."""
+
+    session: int
+    node: str  # the worker's name
+    incarnation: int
+    timeout_ms: int
+    expires_ms: int
+    since_ms: int
+    queues: tuple[str, ...]
+    code: bytes
+    host: str
+    release: str
+
+
+class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
+    """The handlers that remote workers have declared."""
+
+    handlers: bytes
+    scope: tuple[str, ...]
+    rank: int  # higher for a code that came later
 
 
 class NodeSeen(msgspec.Struct, frozen=True, array_like=True):
@@ -200,6 +226,10 @@ class LedgerState:
         self.sessions: dict[int, Session] = {}
         self.session_of: dict[str, int] = {}
         self.nodes: dict[str, NodeSeen] = {}
+        self.leases: dict[int, WorkerLease] = {}
+        self.lease_of: dict[str, int] = {}
+        self.leases_given = 0
+        self.codes: dict[bytes, WorkerCode] = {}
         self.states: RunMap[TaskValue] = RunMap()
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         self.open: dict[int, Held] = {}
@@ -376,6 +406,10 @@ class LedgerState:
         return (since + self.settings.closed_retention_ms) // self.FORGET_STEP_MS
 
     # --- questions --------------------------------------------------------------------------------------------
+
+    def holder(self, number: int) -> Session | WorkerLease | None:
+        """Returns the live session or lease with this number."""
+        return self.sessions.get(number) or self.leases.get(number)
 
     def parts(self, ids: Ids) -> Iterator[tuple[Ids, int, TaskValue | None]]:
         """Yields ``ids`` in parts that have one value each: (ids, count, value).

@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.state import (
     LedgerState,
     Session,
     TaskValue,
+    WorkerLease,
     check_name,
     check_number,
     check_text,
@@ -76,8 +77,8 @@ def standing(value: TaskValue) -> tuple[Outcome, int, int]:
     return Outcome.NEW, 0, 0
 
 
-def suspect_claims(state: LedgerState, session: Session, why: str) -> None:
-    """Turns all open claims of a session that is being closed into suspects."""
+def suspect_claims(state: LedgerState, session: Session | WorkerLease, why: str) -> None:
+    """Turns all open claims of a session or lease that is being closed into suspects."""
     for ids, claim in open_claims(state, session.session):
         suspect = Suspect(
             fence=claim.fence,

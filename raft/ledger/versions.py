@@ -41,8 +41,10 @@ from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
     Close,
     Done,
+    Enlist,
     Extend,
     Fact,
+    Keep,
     Lapse,
     Proposal,
     PutAccess,
@@ -61,8 +63,8 @@ Version 3 has the same rules as version 2. From version 3 on, the members of the
 know only version 2 would count other majorities (raft/messages.py, MEMBERS). Version 4 knows people and programs
 with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
 From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
-ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, and dead
-letters can be closed."""
+ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
+letters can be closed, and remote workers have leases (raft/ledger/leases.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -72,6 +74,8 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Extend: 6,
     Renew: 6,
     Close: 6,
+    Enlist: 6,
+    Keep: 6,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

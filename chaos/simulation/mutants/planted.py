@@ -143,7 +143,12 @@ PLANTS = (
     Plant(
         "held-is-granted",
         "a claim of what another session holds is granted",
-        edit(claims, "_claimable", "if value.session != command.session:", "if False:"),
+        edit(
+            claims,
+            "_claimable",
+            "if not value.session == command.session == _holder(state, command):",
+            "if False:",
+        ),
     ),
     Plant(
         "settle-without-fence",

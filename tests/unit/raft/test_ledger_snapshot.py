@@ -9,6 +9,7 @@ from oncekeeper.raft.ledger.codec import CodecError, open_snapshot, seal_snapsho
 from oncekeeper.raft.ledger.commands import (
     Cancel,
     Claim,
+    Enlist,
     Fire,
     Launched,
     Leave,
@@ -59,6 +60,8 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.do(PutAccess("ann", "view", bytes(32)))
     driver.do(Cancel(run_of(80, 2), "ann", running=True))
     driver.do(Rule(run_of(300), Verdict.NOT_EXECUTED, "check"))
+    lease = driver.do(Enlist("host/1", 0, 9000, code=bytes(16), handlers=b"h")).session
+    driver.do(Claim(session, run_of(600, 2), lease=lease))
     stored = driver.ledger.snapshot()
     assert all(msgspec.msgpack.decode(open_snapshot(stored)[1])), "a table is empty"
     restored = Ledger(3)

@@ -1,0 +1,137 @@
+"""The leases of remote workers, and the handlers that these workers have declared.
+
+A lease holds claims as a session does, but a worker proposes nothing itself: a node claims tasks for it, and any
+node renews it. So the claims of a worker outlive every node. A lease lapses by ledger time, and its claims become
+suspects. Leases are numbered from LEASES_FROM, so a claim's number tells which kind of holder it has.
+
+Nodes without an application learn the handlers from the workers' *codes*. The last code stays when its workers have
+gone, so that a cluster without workers still takes tasks and fires schedules.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.claims import Held
+from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseClosed, LeaseOpened
+from oncekeeper.raft.ledger.state import (
+    LEASES_FROM,
+    LedgerState,
+    WorkerCode,
+    WorkerLease,
+    check_name,
+    check_number,
+    check_text,
+    reject,
+)
+from oncekeeper.raft.ledger.suspects import suspect_claims
+
+LEASES_SINCE = 6
+"""The first version of the ledger that knows remote workers."""
+LEASES_MAX = 2_000
+"""A proposal has a settlement for each worker, and must stay within ``commands_max``."""
+CODES_MAX = 64
+CODE_BYTES_MAX = 1 << 20
+DIGEST_BYTES = 16
+QUEUES_MAX = 64
+
+
+def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
+    check_name("name", command.name)
+    if command.continues:
+        known = state.leases.get(command.continues)
+        # A ledger that was recovered may have given the number to another worker.
+        if known is None or known.node != command.name:
+            return Gone(command.continues)
+        return _renew(state, known)
+    _check(state, command)
+    live = state.leases.get(state.lease_of.get(command.name, 0))
+    if live is not None and live.incarnation >= command.incarnation:
+        return _renew(state, live) if live.incarnation == command.incarnation else Gone(0)
+    if live is None and len(state.leases) >= LEASES_MAX:
+        reject(f"name: {len(state.leases)} workers are live, as many as there may be")
+    code = state.codes.get(command.code) or _new_code(state, command)
+    if live is not None:
+        close_lease(state, live, "replaced")
+    state.leases_given += 1
+    number = LEASES_FROM + state.leases_given
+    state.codes[command.code] = code
+    state.leases[number] = WorkerLease(
+        session=number,
+        node=command.name,
+        incarnation=command.incarnation,
+        timeout_ms=command.timeout_ms,
+        expires_ms=state.now_ms + command.timeout_ms,
+        since_ms=state.now_ms,
+        queues=command.queues,
+        code=command.code,
+        host=command.host,
+        release=command.release,
+    )
+    state.lease_of[command.name] = number
+    state.open[number] = Held()
+    _forget_codes(state)
+    state.events.append(LeaseOpened(number, command.name, command.incarnation))
+    return Joined(number, state.now_ms)
+
+
+def _check(state: LedgerState, command: Enlist) -> None:
+    limits = state.settings
+    check_number("incarnation", command.incarnation, 0, 2**62)
+    check_number(
+        "timeout_ms", command.timeout_ms, limits.session_timeout_ms_min, limits.session_timeout_ms_max
+    )
+    check_number("the length of code", len(command.code), DIGEST_BYTES, DIGEST_BYTES)
+    check_text("host", command.host, 256)
+    check_text("release", command.release, 64)
+    for field, queues in (("queues", command.queues), ("scope", command.scope)):
+        check_number(f"the length of {field}", len(queues), 0, QUEUES_MAX)
+        for queue in queues:
+            check_name(field, queue)
+
+
+def _new_code(state: LedgerState, command: Enlist) -> WorkerCode:
+    check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
+    if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
+        reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
+    return WorkerCode(command.handlers, command.scope, state.leases_given + 1)
+
+
+def _renew(state: LedgerState, lease: WorkerLease) -> Joined:
+    state.leases[lease.session] = replace(lease, expires_ms=state.now_ms + lease.timeout_ms)
+    return Joined(lease.session, state.now_ms)
+
+
+def keep(state: LedgerState, command: Keep) -> Done:
+    check_number("the length of leases", len(command.leases), 0, LEASES_MAX)
+    for number in command.leases:
+        if (lease := state.leases.get(number)) is not None:
+            _renew(state, lease)
+    return Done()
+
+
+def lapse_leases(state: LedgerState) -> None:
+    """Closes the leases whose time is over."""
+    for number in sorted(
+        number for number, lease in state.leases.items() if lease.expires_ms <= state.now_ms
+    ):
+        close_lease(state, state.leases[number], "lapsed")
+
+
+def close_lease(state: LedgerState, lease: WorkerLease, why: str) -> None:
+    del state.leases[lease.session]
+    del state.lease_of[lease.node]
+    state.events.append(LeaseClosed(lease.session, lease.node, lease.incarnation, why))
+    suspect_claims(state, lease, why)
+    if len(state.codes) > 1:
+        _forget_codes(state)
+
+
+def _forget_codes(state: LedgerState) -> None:
+    """Forgets each code without a worker, if another code may declare all the handlers that it does."""
+    used = {lease.code for lease in state.leases.values()}
+    for digest in sorted(state.codes.keys() - used, key=lambda each: state.codes[each].rank):
+        scope = set(state.codes[digest].scope)
+        others = (set(code.scope) for each, code in state.codes.items() if each != digest)
+        if len(state.codes) > CODES_MAX or any(not other or (scope and scope <= other) for other in others):
+            del state.codes[digest]
