@@ -74,6 +74,9 @@ def up(
     nodes: Annotated[int | None, Option(help="How many nodes; by default 3 in a new directory.")] = None,
     app: AppOption = None,
     app_dir: AppDirOption = None,
+    coordinate_only: Annotated[
+        bool, Option("--coordinate-only", help="Run no application: `oncekeeper worker` runs all tasks.")
+    ] = False,
     log: LogOption = None,
     partitions: PartitionsOption = None,
     kafka_properties: KafkaPropertiesOption = None,
@@ -99,8 +102,10 @@ def up(
     if target and app and target != app:
         raise BadUsage(f"{target} and --app {app} name two applications")
     if named := target or app:
+        if coordinate_only:
+            raise BadUsage(f"--coordinate-only contradicts the application {named}: such nodes run none")
         app, app_dir = app_named(named, app_dir)
-    directory = directory_of(dir if app else named_or_above(dir))
+    directory = directory_of(dir if app or coordinate_only else named_or_above(dir))
     # Check this before anything is changed, because a running cluster must not get another application.
     lock = directory / "supervisor.lock"
     if is_held(lock):
@@ -111,7 +116,15 @@ def up(
     copies = {"kafka_replication": kafka_replication, "kafka_acks": kafka_acks}
     given = log_settings(log, partitions, kafka_properties, **copies)
     cluster = prepare(
-        directory, nodes=nodes, app=app, app_dir=app_dir, log=given, history=history, keys=keys, tls=tls
+        directory,
+        nodes=nodes,
+        app=app,
+        app_dir=app_dir,
+        coordinate_only=coordinate_only,
+        log=given,
+        history=history,
+        keys=keys,
+        tls=tls,
     )
     for name in cluster.here:
         if not is_held(cluster.node_lock(name)):

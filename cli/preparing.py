@@ -84,6 +84,8 @@ def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
 def check_application(app: str, app_dir: Path) -> list[str]:
     """Imports the application in a process of its own. Returns the files below ``app_dir`` that this has loaded.
     Raises CliError if it fails, before anything is started."""
+    if not app:
+        return []
     check_app(app)
     command = [sys.executable, "-P", "-c", CHECK_APP, app, str(app_dir)]
     tried = subprocess.run(command, capture_output=True, text=True, env=child_environment(), check=False)
@@ -126,6 +128,7 @@ def prepare(
     hosts: Sequence[str] = (),
     app: str | None,
     app_dir: Path | None,
+    coordinate_only: bool = False,
     log: Mapping[str, object],
     history: str | None = None,
     keys: str | None = None,
@@ -137,17 +140,19 @@ def prepare(
     refuse_shown_password({"history": history})
     given = {"history": history, "encryption_keys": None if keys is None else check_keys(keys)}
     changes: dict[str, object] = {name: value for name, value in given.items() if value is not None}
+    if coordinate_only:
+        changes["coordinate_only"] = True
     if not exists(directory):
-        if not app:
+        if not app and not coordinate_only:
             raise BadUsage(f"app is missing: {directory} is new, so say --app MODULE:APP")
         from_dir = as_named(app_dir)
-        loaded = check_application(app, from_dir)
+        loaded = check_application(app or "", from_dir)
         is_new = not directory.exists()
         cluster = create(
             directory,
             nodes=nodes or (0 if hosts else 3),
             hosts=hosts,
-            app=app,
+            app=app or "",
             app_dir=from_dir,
             log_settings={**log, **changes},
             tls=tls,
@@ -175,7 +180,9 @@ def prepare(
             f"nodes={nodes}: {directory} has {counted(len(cluster.peers), 'node')}; to change that, start it "
             "and run: oncekeeper node add, or node remove NODE"
         )
-    wanted = app or cluster.app
+    wanted = "" if coordinate_only else app or cluster.app
+    if app and not cluster.app:
+        changes["coordinate_only"] = False
     from_dir = as_named(app_dir) if app or app_dir else cluster.app_dir
     for node in cluster.here:
         load_config(cluster.config_path(node))  # raise errors of the configuration before any node is started

@@ -24,6 +24,7 @@ GROUPS = {
     "Run your application": {
         "dev": ("dev:dev", "Run it while you write code: reloads, shows results, and stops at breakpoints."),
         "cluster": ("clusters:cluster_app", "Start and stop the nodes of this machine."),
+        "worker": ("worker:worker", "Run tasks for a cluster, on a machine that may come and go."),
         "console": ("console:console", "Print a link that signs you in to the web console."),
         "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
     },
@@ -58,7 +59,9 @@ GROUPS = {
     },
 }
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
-START_NODES = frozenset({"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start"})
+START_NODES = frozenset(
+    {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "worker"}
+)
 """Commands that need Linux."""
 NEED_POSIX = frozenset({"backup", "certs", "cluster", "config", "console", "dev", "logs", "node"})
 """Commands that work with the files of nodes, which Windows cannot have."""

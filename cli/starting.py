@@ -203,9 +203,8 @@ def print_up(cluster: ClusterDirectory, rows: list[dict[str, Any]], as_json: boo
         print_json({"dir": str(cluster.dir), "app": cluster.app, "nodes": rows})
         return
     print_nodes(rows)
-    print(
-        f"\n{counted(sum(map(_is_up, rows)), 'node runs', 'nodes run')} {cluster.app}; data in {cluster.dir}"
-    )
+    what = cluster.app or "for remote workers"
+    print(f"\n{counted(sum(map(_is_up, rows)), 'node runs', 'nodes run')} {what}; data in {cluster.dir}")
 
 
 def report_running(cluster: ClusterDirectory, as_json: bool) -> None:

@@ -25,6 +25,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.bundles import Signed
 from oncekeeper.node.history.model import TaskOutput
 from oncekeeper.node.history.store import HistoryStore
+from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.metrics import NodeCounts
@@ -226,6 +227,16 @@ class LedgerAndLog(Protocol):
         ...
 
 
+class WorkerGateway(Protocol):
+    """node/remote/gateway.py"""
+
+    async def serve_worker(
+        self, link: Link, allowed: frozenset[str], is_allowed: Callable[[], bool]
+    ) -> None: ...
+
+    async def serve_node(self, link: Link) -> None: ...
+
+
 class NodeApi(LedgerAndLog, Protocol):
     @property
     def identity(self) -> NodeIdentity: ...
@@ -255,6 +266,9 @@ class NodeApi(LedgerAndLog, Protocol):
     def pulled(self) -> PulledTasks:
         """The tasks that other programs fetch."""
         ...
+
+    @property
+    def gateway(self) -> WorkerGateway: ...
 
     @property
     def deploys(self) -> Deploys | None:

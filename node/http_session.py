@@ -1,10 +1,45 @@
-"""Sends single requests to nodes, on an event loop. Other nodes and the console use it."""
+"""Sends single requests to nodes, and opens WebSockets, on an event loop. Other nodes and the console use it."""
 
 from __future__ import annotations
 
 import ssl
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
 
 import aiohttp
+
+from oncekeeper.node.links import PACKET_BYTES_MAX, LinkBroken
+
+if TYPE_CHECKING:
+    from aiohttp.web import WebSocketResponse
+
+RELAY_BEAT_S: Final = 4.0
+"""A WebSocket between two nodes is closed if it is silent for one and a half times this."""
+
+
+class AiohttpLink:
+    """A Link (node/links.py) on either end of a WebSocket."""
+
+    def __init__(
+        self, socket: aiohttp.ClientWebSocketResponse | WebSocketResponse, abort: Callable[[], None]
+    ) -> None:
+        self._socket = socket
+        self.abort = abort
+
+    async def send(self, packet: bytes) -> None:
+        try:
+            await self._socket.send_bytes(packet)
+        except (aiohttp.ClientError, OSError) as error:
+            raise LinkBroken(str(error)) from None
+
+    async def receive(self) -> bytes:
+        message = await self._socket.receive()
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            raise LinkBroken("the connection has ended")
+        return bytes(message.data)
+
+    async def close(self) -> None:
+        await self._socket.close()
 
 
 class RequestFailed(Exception):
@@ -40,11 +75,8 @@ class HttpSession:
 
         ``tls`` checks the node's certificate; None for plain HTTP. ``body`` is JSON. ``token`` replaces our own.
         """
-        if self._session is None:
-            # trust_env stays off: a proxy of the environment must never see the token.
-            self._session = aiohttp.ClientSession(headers={"Content-Type": "application/json"})
         try:
-            async with self._session.request(
+            async with self._opened().request(
                 method,
                 f"{'http' if tls is None else 'https'}://{address}{path}",
                 ssl=True if tls is None else tls,
@@ -56,6 +88,27 @@ class HttpSession:
                 return response.status, await self._read(response)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise RequestFailed(error) from error
+
+    def _opened(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            # trust_env stays off: a proxy of the environment must never see the token.
+            self._session = aiohttp.ClientSession(headers={"Content-Type": "application/json"})
+        return self._session
+
+    async def connect(self, address: str, tls: ssl.SSLContext | None, path: str) -> AiohttpLink:
+        """Opens a WebSocket. Raises LinkBroken."""
+        try:
+            socket = await self._opened().ws_connect(
+                f"{'http' if tls is None else 'https'}://{address}{path}",
+                ssl=True if tls is None else tls,
+                headers={"Authorization": f"Bearer {self._token}"},
+                heartbeat=RELAY_BEAT_S,
+                max_msg_size=PACKET_BYTES_MAX,
+            )
+        except (aiohttp.ClientError, OSError) as error:
+            raise LinkBroken(_in_words(error)) from None
+        # aiohttp has no public way to end a WebSocket without waiting for the other side.
+        return AiohttpLink(socket, socket._response.close)
 
     async def _read(self, response: aiohttp.ClientResponse) -> bytes:
         parts: list[bytes] = []

@@ -40,7 +40,7 @@ from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
 from oncekeeper.raft.proposals import ProposalRefused, Unknown
 from oncekeeper.sql.outbox_look import OutboxLook
-from oncekeeper.worker.messages import HandlerInfo, Part, Work
+from oncekeeper.worker.messages import HandlerInfo
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase
@@ -65,6 +65,8 @@ class LocalNodeApi:
         self.delays_changed = node.delays.changed
         self.wait_settled = node.settled.wait
         self.claimed_ms = node.coordinator.claimed_ms
+        self.gateway = node.runners.gateway
+        self.check = node.runners.check
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
         self.validate, self.append = shared.validate, shared.append
@@ -72,7 +74,7 @@ class LocalNodeApi:
             self,
             node.coordinator,
             node.counts,
-            node.pools.at_work,
+            node.runners.at_work,
             node.config.stall_ms,
             self.look_at_outbox,
         )
@@ -106,7 +108,7 @@ class LocalNodeApi:
 
     @property
     def handlers(self) -> Mapping[str, HandlerInfo]:
-        return self._node.pools.handlers
+        return self._node.runners.handlers
 
     @property
     def pulled(self) -> PulledTasks:
@@ -160,7 +162,7 @@ class LocalNodeApi:
     def flow(self) -> FlowStatus:
         node = self._node
         lanes = node.coordinator.lanes
-        times = {name: lanes.learned.explained(name) for name in node.pools.handlers}
+        times = {name: lanes.learned.explained(name) for name in self.handlers}
         return FlowStatus(dict(node.parts.slots), lanes.by_queue(), times)
 
     def local_status(self) -> LocalStatus:
@@ -202,7 +204,11 @@ class LocalNodeApi:
         )
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
-        return await self._node.pools.outbox.look(timeout_s) if self._node.pools.handlers else None
+        return (
+            await self._node.pools.outbox.look(timeout_s)
+            if self._node.config.app and self._node.pools.handlers
+            else None
+        )
 
     def _worker_counts(self) -> dict[str, int]:
         stats = self._node.pools.stats()
@@ -237,12 +243,9 @@ class LocalNodeApi:
 
     async def _validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         try:
-            return await self._node.pools.questions.validate(handler, bodies)
+            return await self._node.runners.validate(handler, bodies)
         except WorkerStartError as error:  # for example, the lease has ended and all workers were killed
             raise Unavailable(str(error)) from error
-
-    async def check(self, work: Work) -> Part:
-        return await self._node.pools.questions.ask(work)
 
     async def _store(self, submits: list[Batches]) -> list[Outcome]:
         # Only new submits are appended here. If two clients submit the same key at the same moment, only the first

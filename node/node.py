@@ -52,6 +52,7 @@ from oncekeeper.node.pools.events import (
 from oncekeeper.node.ports import HttpPart, Parts, PausableWake
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.assignment import Assignment
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard, LedgerBehind
@@ -68,6 +69,8 @@ from oncekeeper.raft.ledger.commands import (
     Effects,
     Freed,
     Joined,
+    LeaseClosed,
+    LeaseOpened,
     LimitChanged,
     QueueChanged,
     Renewed,
@@ -172,11 +175,26 @@ class Node:
         )
         pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
         self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers))
+        self.runners = Runners(
+            parts,
+            self.ledger,
+            self.pools,
+            self.coordinator,
+            propose=self.proposer.propose,
+            recovered_until=self.guard.recovered_until,
+            is_ready=lambda: self.session.session != 0,
+            feed=self._feed,
+            spawn=self._spawn,
+            on_line=lambda line: self.outputs.add(line, self.clock.wall_ms()),
+            on_handlers=self._handlers_changed,
+        )
         self._performer = Performer(
             self.coordinator,
             self.clock,
             proposer=self.proposer,
             pools=self.pools,
+            dispatch=self.runners.submit,
+            tell_load=self.runners.remote.tell_load_soon,
             records=self.records,
             log=self._disk,
             guard=self.guard,
@@ -198,7 +216,12 @@ class Node:
             wake=parts.wake.wake,
             barrier=self._barrier,
             others_have=OtherNodes(
-                parts.ask_peer, parts.roster.http, self.notes, self._expects, lambda: self.pools.handlers
+                parts.ask_peer,
+                parts.roster.http,
+                self.notes,
+                self._expects,
+                lambda: self.runners.handlers,
+                self.runners.may_come,
             ).have,
             spawn=self._spawn,
             on_failed=self._fatal,
@@ -249,6 +272,7 @@ class Node:
             self.coordinator,
             self._feed,
             self.pools,
+            self.runners,
             self.session,
             self.guard,
             self._committer,
@@ -335,13 +359,14 @@ class Node:
         self.incarnation = self._next_incarnation(seen + 1)
         await self.jobs.versions.raise_new_ledger()
         await self._be_admitted()
+        self.runners.begin()
         if self.config.app and not (self.deployer is not None and self.deployer.is_behind):
-            self.jobs.schedules.declare(self.pools.handlers)
+            self.jobs.schedules.declare(self.runners.handlers)
         self.jobs.start()
         self._spawn(self._committer.run())
         self._spawn(self._reach.run())
         self._spawn(self._look_around())
-        if self.config.app:
+        if self.config.app or self.config.coordinate_only:
             self._spawn(self.fitness.run())
         if self.deployer is not None:
             self._spawn(self.deployer.follow())
@@ -408,14 +433,14 @@ class Node:
     async def _start_pools(self) -> None:
         if self.deployer is not None:
             await self.deployer.begin()
-        if not self.config.app:
+        if not self.config.app and not self.config.coordinate_only:
             return
         await self.pools.start()
         if wrong := self._check_handlers(self.pools.handlers):
             raise WorkerStartError(wrong)
         if self.config.served_queues:
             self._check_queues()
-        self._feed(m.HandlersKnown(self.pools.handlers, self.parts.slots))
+        self._feed(self.runners.known(self.parts.slots))
 
     def _fatal(self, error: BaseException) -> None:
         """Stops the node at once, because one of its parts can no longer be trusted.
@@ -477,6 +502,7 @@ class Node:
         _log.info("session %d opened, incarnation %d", session, incarnation)
         self.delays.joined()
         self.incarnation = incarnation
+        self.runners.remote.joined(session)
         self._feed(m.SessionBegan(session))
         self._assignment.assign()
         self.guard.hurry()
@@ -503,8 +529,7 @@ class Node:
 
     def stop_task(self, task_id: TaskId) -> None:
         self._feed(m.TaskStopped(task_id))
-        if self.config.app:
-            self.pools.stop_task(task_id)
+        self.runners.stop_task(task_id)
 
     def _reports(self, reports: list[Report]) -> None:
         self._feed(m.Reported(tuple(reports)))
@@ -517,12 +542,16 @@ class Node:
         if isinstance(event, WorkerEnded) and event.killed_for:
             self.counts.worker_kills[event.killed_for] += 1
         if isinstance(event, RoomChanged):
-            self._feed(m.HandlersKnown(self.pools.handlers, {event.lane: event.slots}))
+            self._feed(self.runners.known({event.lane: event.slots}))
         if isinstance(event, HandlersChanged):
-            self._feed(m.HandlersKnown(self.pools.handlers, {}))
-            self.jobs.schedules.declare(self.pools.handlers)
-            for name in self.pools.handlers:
-                self.notes.pop(waits_note(name), None)
+            self._handlers_changed()
+
+    def _handlers_changed(self) -> None:
+        self._feed(self.runners.known({}))
+        if self.config.app or self.config.coordinate_only:
+            self.jobs.schedules.declare(self.runners.handlers)
+        for name in self.runners.handlers:
+            self.notes.pop(waits_note(name), None)
 
     # --- what the ledger applied ----------------------------------------------------------------------------
 
@@ -555,9 +584,12 @@ class Node:
         self._comparison.restored()
         asyncio.get_running_loop().call_soon(self._assignment.assign)
         asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(None))
+        asyncio.get_running_loop().call_soon(self.runners.look)
 
     def _noticed(self, event: object) -> None:
         match event:
+            case LeaseOpened(lease) | LeaseClosed(lease):
+                asyncio.get_running_loop().call_soon(self.runners.look, (lease,))
             case SessionOpened() | SessionClosed():
                 asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():
@@ -613,7 +645,8 @@ class Node:
     @property
     def takes_work(self) -> bool:
         joined = self.session.session != 0 and not self.session.fenced
-        return joined and bool(self.pools.handlers) and not self._stop.is_set() and not self.fitness.lacks
+        has_runners = bool(self.pools.handlers) or self.config.coordinate_only
+        return joined and has_runners and not self._stop.is_set() and not self.fitness.lacks
 
     def _barrier(self) -> Awaitable[bool]:
         return self.replica.barrier(BARRIER_MS)

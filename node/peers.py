@@ -17,6 +17,7 @@ import msgspec
 from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.node.api import FAN_OUT_MS, PeerAnswer, PeerUnreachable
 from oncekeeper.node.http_session import HttpSession, RequestFailed
+from oncekeeper.node.links import Link, LinkBroken
 
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 SILENT_WAIT_MS = 100
@@ -54,6 +55,12 @@ class PeerClient:
             if node not in self._probes:
                 self._probes[node] = asyncio.create_task(self._until_heard(node))
             raise
+
+    async def connect(self, path: str, node: str) -> Link:
+        """Opens a WebSocket. Raises LinkBroken."""
+        if (address := self._addresses.get(node)) is None:
+            raise LinkBroken(f"node {node} is not in this cluster")
+        return await self._session.connect(address, None if self._tls is None else self._tls[node], path)
 
     async def _until_heard(self, node: str) -> None:
         try:

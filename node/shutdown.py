@@ -21,6 +21,7 @@ from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, Parts
+from oncekeeper.node.remote.runners import Runners
 from oncekeeper.node.session.generation import GenerationGuard
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -43,6 +44,7 @@ class Shutdown:
     _coordinator: Coordinator
     _feed: Callable[[m.Event], None]
     _pools: WorkerPools
+    _runners: Runners
     _session: SessionKeeper
     _guard: GenerationGuard
     _committer: PositionCommitter
@@ -60,12 +62,16 @@ class Shutdown:
         """Lets the running tasks end, settles them, and closes the session."""
         began_ms = self._parts.clock.monotonic_ms()
         self._feed(m.Drain())
+        self._runners.gateway.close()
         if self.exit_code == 0:  # else there is no time to lose
             if self._parts.log.group is None:
                 await self._session.hand_on()
             self._members.give_way()
-        if self._parts.config.app:
+        if self._parts.config.app or self._parts.config.coordinate_only:
             await self._stop_pools()
+        # Only now: as long as our session is live, no other node can follow the tasks that we gave to remote
+        # workers.
+        await self._runners.remote.stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SETTLE_S_MAX):
                 # After a failure the coordinator gets no events any more, so open claims stay open.
@@ -90,6 +96,7 @@ class Shutdown:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._runners.gateway.close_relays()
         await http.stop()
         await self._parts.close_peers()
         await self._replica.stop()

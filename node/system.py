@@ -49,6 +49,7 @@ from oncekeeper.node.pools.evidence import Evidence, forget, incarnations, name_
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import LogNews, LogPart, Parts, ShippingPart, WakePart
 from oncekeeper.node.recovery.copied import forget_copied
+from oncekeeper.node.remote.relay_messages import RELAY_PATH
 from oncekeeper.node.telemetry.logs import set_up_logging
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.writer.starter import WriterStarter
@@ -255,6 +256,7 @@ def real_parts(config: NodeConfig, secret: bytes, tls: NodeTls | None, umask: in
         bundles=bundle_store(config),
         ask_peer=peers.ask,
         close_peers=peers.close,
+        connect_peer=partial(peers.connect, RELAY_PATH),
         counts=counts,
         ring=ring,
     )

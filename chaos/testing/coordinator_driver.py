@@ -107,8 +107,8 @@ class CoordinatorDriver(Generic[W]):
                 self.world.attempts.extend(attempts)
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue() | m.LoadDue() | m.FetchDue() | m.LookUp():
                 self._events.append(answer_of_store(log.delays, effect))
-            case m.CheckUnsure() | m.Release():
-                pass  # there is no log for people here, and no journal that could fill up
+            case m.CheckUnsure() | m.Release() | m.TellLoad():
+                pass  # there is no log for people here, no journal that could fill up, and no remote worker
             case _:
                 assert_never(effect)
 

@@ -71,6 +71,7 @@ class NodeConfig:
     http_tls: bool = setting(False, "whether the HTTP API uses TLS; required except on loopback", shared=True)
     certs_dir: Path = setting(Path(), "directory with ca.pem and this node's NODE.pem and NODE.key")
     app: str = setting("", "MODULE:APP whose handlers run here; empty: this node only votes and serves")
+    coordinate_only: bool = setting(False, "whether this node has no application, and remote workers run its tasks")
     app_dir: Path = setting(Path(), "directory that is put first on the import path for the application")
     deploy_keys: str = setting("", "public keys that may deploy code, with commas between them; empty: nobody may")
     log: str = setting("embedded", "the task log", shared=True)
@@ -86,6 +87,7 @@ class NodeConfig:
     session_timeout_ms: int = setting(4000, "ledger time without a heartbeat until a session lapses", 200, 590_000)
     heartbeat_ms: int = setting(1000, "time between heartbeats of the session", 20, 200_000)
     fence_margin_ms: int = setting(1000, "how long before its session can lapse a node stops its work", 10, 600_000)
+    worker_lease_ms: int = setting(15_000, "time without a renewal until a remote worker is lost", 1000, 590_000)
     cpu_workers: int = setting(-1, "processes for CPU handlers; -1: this node's share of the cores", -1, 1024)
     isolated_workers: int = setting(8, "maximum of processes for handlers with isolate=True", 1, 512)
     io_workers: int = setting(1, "processes for I/O handlers", 0, 1024)
@@ -133,6 +135,11 @@ class NodeConfig:
         )
 
     @property
+    def takes_tasks(self) -> bool:
+        """Whether this node owns partitions. A node with nobody to run their tasks must not."""
+        return self.consumes and (bool(self.app) or self.coordinate_only)
+
+    @property
     def served_queues(self) -> frozenset[str]:
         """The queues whose tasks this node takes; empty: all."""
         return frozenset(name.strip() for name in self.queues.split(",")) - {""}
@@ -153,6 +160,12 @@ def check_identity(node_id: str, cluster_id: str, peers: Mapping[str, PeerAddres
 def check_together(config: NodeConfig) -> None:
     """Checks the rules between settings; the bounds of each one were checked when it was parsed."""
     check_app(config.app)
+    if config.coordinate_only and (config.app or config.queues):
+        other = f"app={config.app}" if config.app else f"queues={config.queues}"
+        raise ConfigError(
+            f"coordinate_only=true contradicts {other}: such a node runs no handlers, and serves all queues",
+            "coordinate_only",
+        )
     if config.fence_margin_ms >= config.session_timeout_ms:
         raise ConfigError(
             f"fence_margin_ms={config.fence_margin_ms} must be below "

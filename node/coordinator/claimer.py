@@ -21,6 +21,7 @@ from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
 from oncekeeper.raft.ledger.limits import Scopes
 
+CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 
 
@@ -50,6 +51,12 @@ class Claimer:
     def propose(self) -> None:
         while self._may_propose and self._has_business and self._propose():
             pass
+        fleet = self._state.fleet
+        if fleet.look_ms is not None and (
+            self._state.draining or not (self._state.session and self._lanes.counts)
+        ):
+            fleet.begin(self._state.now_ms)  # this node wants nothing, so the others may have its share
+            fleet.end()
 
     @property
     def _has_business(self) -> bool:
@@ -66,6 +73,7 @@ class Claimer:
             yield self._next_claim_ms
         if self._may_claim:
             yield self._gate.look_ms
+            yield self._state.fleet.look_ms
 
     def look_at_classes(self) -> None:
         """Updates the class of each handler (learned_classes.py), and notes which handlers have stuck tasks."""
@@ -97,14 +105,16 @@ class Claimer:
             ticket.rulings.append(pieces)
         if self._may_claim:
             revision = self._ledger.limits.revision
+            self._state.fleet.begin(self._state.now_ms)
             claims, expired = self._gather_claims()
+            self._state.fleet.end()
             for by, pieces in (*((EXPIRED, some) for some in expired), *self._dependents.take_cancels()):
                 commands.append(Cancel(gather_ids(pieces), by))
                 ticket.rulings.append(pieces)
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
-                commands.append(Claim(self._state.session, ids, 0, *limited))
+                commands.append(Claim(self._state.session, ids, 0, *limited, claiming.lease))
                 ticket.claims.append(claiming)
             declared = self._gate.declarations()
             ticket.declares = len(declared)
@@ -137,7 +147,7 @@ class Claimer:
         Range ids and keyed ids are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the
         answers would not be in the order of the pieces.
         """
-        claims: dict[tuple[int, Scopes, bool], Claiming] = {}
+        claims: dict[tuple[int, Scopes, bool, int], Claiming] = {}
         expired: dict[bool, list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
         if not self._lanes.counts:
@@ -148,6 +158,7 @@ class Claimer:
                 continue
             scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
             lane = self._lanes.of(piece).number if scopes else 0
+            lease = piece.seat.lease if piece.seat is not None else 0
             free, others = self._claimed_ids.take(piece)
             for part in others:
                 self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -155,14 +166,16 @@ class Claimer:
                 part.enter(SliceState.CLAIMING)
                 self._lanes.claimed(part)
                 self._gate.claimed(lane, scopes, part.count)
-                alike = lane, scopes, is_keyed(part)
+                alike = lane, scopes, is_keyed(part), lease
                 claiming = claims.get(alike)
                 if claiming is None:
                     turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
                     claiming = claims[alike] = Claiming(
-                        scopes, self._state.now_ms, self._gate.start_within_ms(scopes), lane, turn
+                        scopes, self._state.now_ms, self._gate.start_within_ms(scopes), lane, turn, lease
                     )
                 claiming.pieces.append(part)
+            if len(claims) >= CLAIMS_MAX:
+                break
         return list(claims.values()), list(expired.values())
 
     def _has_expired(self, piece: TaskSlice) -> bool:

@@ -51,7 +51,7 @@ class Coordinator:
         self._intake = Intake(self._state)
         self._dispatcher = Dispatcher(self._state, self._intake)
         self._claimer = Claimer(self._state, self._intake, self._dispatcher)
-        self._owes_look = False
+        self._owes_look = self._tells_load = False
 
     # --- events -------------------------------------------------------------------------------------------------
 
@@ -87,6 +87,8 @@ class Coordinator:
             case m.Reported():
                 for report in event.reports:
                     self._dispatcher.reported(report)
+            case m.OthersUse(node, load):
+                state.fleet.others_use(node, load)
             case m.MoreToRead() | m.Tick():
                 pass
             case m.SessionBegan(session):
@@ -124,6 +126,10 @@ class Coordinator:
                 state.stops.add(task_id)
             case m.OthersAsked(known):
                 state.other_apps.answered(known, state.now_ms)
+            case m.WorkerReached():
+                intake.reached(event)
+            case m.Unfollowed():
+                self._dispatcher.unfollowed(event)
             case m.EconomyChanged(saves):
                 self._claimer.saves = saves
             case m.Drain():
@@ -145,10 +151,19 @@ class Coordinator:
         for piece in state.suspects.returned.take():
             intake.back(piece)
         self._dispatcher.park_held()
+        self._dispatcher.adopt_orphans()
         intake.confirm()
         self._claimer.propose()
         state.bodies.look(self.in_hand, state.now_ms)
         intake.read_more()
+        if state.fleet.has_news and not self._tells_load:
+            self._tells_load = True
+            state.effects.append(m.TellLoad())
+
+    def take_load(self) -> m.NodeLoad:
+        """Returns what this node uses of the remote workers. The next change causes another ``TellLoad``."""
+        self._tells_load = self._state.fleet.has_news = False
+        return self._state.fleet.load()
 
     def next_look_ms(self) -> int | None:
         """Returns when the next Tick is needed (monotonic clock), or None if nothing waits for a time."""
@@ -243,6 +258,7 @@ class Coordinator:
         yield from self._state.dependents.pieces()
         yield from self._state.copies.pieces()
         yield from self._intake.unconfirmed()
+        yield from self._state.orphans
         # These come last, because a running slice still lists its finished tasks until all of them have ended.
         yield from self._state.working.pieces()
 

@@ -13,9 +13,10 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
 from oncekeeper.node.coordinator.delays import is_far_retry
 from oncekeeper.node.coordinator.dependents import failed_before
+from oncekeeper.node.coordinator.fleet import SLOT
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.learned_classes import SHORT
-from oncekeeper.node.coordinator.pasts import past_of
+from oncekeeper.node.coordinator.pasts import by_past, divided, past_of
 from oncekeeper.node.coordinator.settlements import (
     Closing,
     closings_of,
@@ -52,7 +53,8 @@ class Dispatcher:
 
     def granted(self, piece: TaskSlice, span: Span, past: Past, session: int, start_by_ms: int) -> None:
         info = self._lanes.info(piece)
-        closing = Closing(piece, span.fence, session, span.detail, self._state.wall_ms)
+        holder = session if piece.seat is None else piece.seat.lease
+        closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if session != self._state.session or self._state.draining:
             # Tell the ledger that it never started. Then the next node can claim it at once, without evidence.
             self._closings.append(closing.ended(Result.RELEASED))
@@ -75,14 +77,18 @@ class Dispatcher:
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
         else:
-            self._dispatch(piece, span, info, start_by_ms)
+            self._dispatch(piece, span, info, holder, start_by_ms)
 
-    def _dispatch(self, piece: TaskSlice, span: Span, info: HandlerInfo, start_by_ms: int) -> None:
+    def _dispatch(
+        self, piece: TaskSlice, span: Span, info: HandlerInfo, holder: int, start_by_ms: int
+    ) -> None:
         s, lane = self._settings, self._lanes.of(piece)
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
         if runs_apart:
             chunk = 1  # each in a process of its own, and not one after the other
+        elif piece.seat is not None and piece.seat.parts == SLOT:
+            chunk = 1  # the worker takes or refuses a whole Work
         elif info.kind == "isolated":
             chunk = lane.isolated_chunk(info)
         elif info.kind == "pulled":
@@ -97,10 +103,38 @@ class Dispatcher:
             runs_apart=runs_apart,
         )
         self._state.effects.extend(
-            self._working.hand_over(
-                piece, work, self._state.session, chunk, self._state.now_ms, self._state.wall_ms
-            )
+            self._working.hand_over(piece, work, holder, chunk, self._state.now_ms, self._state.wall_ms)
         )
+
+    # --- tasks that remote workers have got from other nodes ----------------------------------------------------
+
+    def adopt_orphans(self) -> None:
+        """Asks the workers about tasks of our partitions that they hold. The node that had followed them may be
+        gone, and then nobody else would settle them."""
+        state = self._state
+        for orphan in state.orphans.take():
+            for piece, claim in divided(orphan, self._ledger.claims(orphan.ids)):
+                worker, info = claim and state.fleet.workers.get(claim.session), self._lanes.info(piece)
+                may_ask = state.session and not state.draining and self._partitions.is_ours(piece)
+                if not (claim and worker and info and may_ask):
+                    self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+                    continue
+                free, followed = self._claimed_ids.take(piece)
+                for part in followed:
+                    self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
+                for part in [some for each in free for some, _ in by_past(self._ledger, each)]:
+                    part.seat = self._lanes.seat_at(worker, part)
+                    self._lanes.claimed(part)
+                    work = make_work(0, Mode.RUN, part, claim.fence, claim.attempt, info)
+                    state.effects.append(
+                        self._working.adopt(part, work, worker.lease, state.now_ms, state.wall_ms)
+                    )
+
+    def unfollowed(self, event: m.Unfollowed) -> None:
+        for piece in self._working.unfollow(event):
+            self._claimed_ids.leave(piece)
+            self._lanes.left(piece)
+            self._intake.wait(piece, event.wait_ms, Outcome.HELD)
 
     # --- what workers report ------------------------------------------------------------------------------------
 
@@ -118,9 +152,12 @@ class Dispatcher:
         info = self._lanes.last_info(closing.piece)
         # Free the slots now, before the settlement: the ledger may be slow, and the workers can take more tasks.
         self._lanes.left(closing.piece)
-        if is_unfit(closing, ended, info) and self._other_apps.leaves(closing.piece.ids):
+        if is_unfit(closing, ended, info) and (
+            self._fits_others(closing.piece) or self._other_apps.leaves(closing.piece.ids)
+        ):
             self._closings.append(closing.ended(Result.RELEASED))
             return
+        self._state.fleet.forget(closing.piece.ids)
         past = past_of(self._ledger, closing.piece) if self._ledger.version >= PASTS_SINCE else None
         for each in closings_of(closing, ended, info, past):
             if each.result is Result.DEAD:
@@ -128,10 +165,21 @@ class Dispatcher:
             else:
                 self._closings.append(each)
 
+    def _fits_others(self, piece: TaskSlice) -> bool:
+        """Whether tasks whose arguments were refused may fit the code of another worker that this node reaches."""
+        fleet, own = self._state.fleet, self._lanes.own_takes(piece)
+        if piece.seat is None:
+            return fleet.refused(piece, own, own)
+        worker = fleet.workers.get(piece.seat.lease)
+        return worker is None or fleet.refused(piece, worker.takes.get(piece.batch.handler, ""), own)
+
     def _not_started(self, closing: Closing) -> None:
         info = self._lanes.info(closing.piece)
+        if closing.piece.seat is not None:
+            self._state.fleet.rest(closing.piece.seat, self._state.now_ms)
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
+        # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
         is_ours = closing.session == self._state.session and not self._state.draining
         is_ours = is_ours and self._partitions.is_ours(closing.piece)
         if info is not None and is_ours and not is_too_late and not self._stops.holds(closing.piece):
@@ -140,6 +188,7 @@ class Dispatcher:
                 closing.piece,
                 Span(closing.piece.count, Outcome.GRANTED, closing.fence, closing.attempt),
                 info,
+                closing.session,
                 closing.start_by_ms,
             )
         else:
@@ -191,7 +240,8 @@ class Dispatcher:
                 self._lanes.left(closing.piece)
             late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
             if closing.result is not Result.RELEASED:
-                ended += closing.for_history(self._settings.node, late)
+                seat = closing.piece.seat
+                ended += closing.for_history(self._settings.node if seat is None else seat.name, late)
             for piece, span in parts:
                 self._closed_as(piece, closing, span)
         if ended:

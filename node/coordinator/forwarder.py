@@ -12,7 +12,7 @@ would take the room of other tasks.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.message.envelope import TaskBatch
@@ -24,8 +24,12 @@ LOOK_MS = 1_000
 
 
 class Forwarder:
-    def __init__(self, served: frozenset[str], numbers: Iterator[int]) -> None:
-        """``served``: the queues that this node serves; empty: all."""
+    def __init__(
+        self, served: frozenset[str], numbers: Iterator[int], has_remote: Callable[[str], bool]
+    ) -> None:
+        """``served``: the queues that this node serves; empty: all. It also serves those for which it
+        ``has_remote`` workers."""
+        self._has_remote = has_remote
         self._served = served
         self._numbers = numbers
         self._turns = itertools.count()
@@ -38,12 +42,17 @@ class Forwarder:
         """The queues whose tasks this node has read, and that no live node serves."""
 
     def serves(self, queue: str) -> bool:
-        return not self._served or queue in self._served
+        return not self._served or queue in self._served or self._has_remote(queue)
 
     def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
         """``owners``: the queues that the owner of each partition serves; an empty set: all."""
         self._owners = owners
-        self.unserved = frozenset(queue for queue in self.unserved if not self._places(queue))
+        self.look_at_unserved()
+
+    def look_at_unserved(self) -> None:
+        self.unserved = frozenset(
+            each for each in self.unserved if not (self._places(each) or self.serves(each))
+        )
 
     def forward(self, piece: TaskSlice) -> bool:
         """Moves the piece to a node that serves its queue. Returns False if there is none."""

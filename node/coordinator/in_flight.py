@@ -73,6 +73,7 @@ class Claiming(msgspec.Struct):
     lane: int = 0
     turn: tuple[int, int] = (0, 0)
     """The turn of the first piece in the ledger's line for these limits."""
+    lease: int = 0
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property
@@ -130,7 +131,7 @@ class Working:
         self, piece: TaskSlice, whole: Work, session: int, chunk: int, now_ms: int, wall_ms: int
     ) -> Iterator[m.Dispatch]:
         """Splits a piece that the ledger granted into chunks, and dispatches each. ``whole``: the work for all of
-        it."""
+        it. ``session``: the holder of the claim, which is a lease if the piece has a seat."""
         for at in range(0, piece.count, chunk):
             part = piece.part(at, min(chunk, piece.count - at))
             part.enter(SliceState.RUNNING)
@@ -141,7 +142,21 @@ class Working:
                 work = msgspec.structs.replace(work, traceparents=whole.traceparents[at : at + part.count])
             self._running[number] = _Running(part, work, session, wall_ms, now_ms, part.count)
             is_first = part.ready_ms and work.attempt == 1
-            yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None)
+            yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None, part.seat)
+
+    def adopt(self, piece: TaskSlice, work: Work, lease: int, now_ms: int, wall_ms: int) -> m.Dispatch:
+        """Follows tasks that a remote worker has got from another node."""
+        piece.enter(SliceState.RUNNING)
+        work = msgspec.structs.replace(work, number=next(self._numbers))
+        self._running[work.number] = _Running(piece, work, lease, wall_ms, now_ms, piece.count)
+        return m.Dispatch(work, None, piece.seat, is_adopted=True)
+
+    def unfollow(self, event: m.Unfollowed) -> list[TaskSlice]:
+        running = self._running[event.number]
+        running.remaining -= sum(count for _, count in event.runs)
+        if running.remaining == 0:
+            del self._running[event.number]
+        return [running.piece.part(at, count) for at, count in event.runs]
 
     def stuck(self, now_ms: int) -> frozenset[str]:
         """Returns the handlers with tasks that do not end. Call it every STUCK_MS.
@@ -187,6 +202,11 @@ class Working:
         if running.remaining == 0:
             del self._running[report.number]
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
+        claimed_ms = running.claimed_ms
+        if running.piece.seat is not None and report.started_ms:
+            claimed_ms = min(
+                claimed_ms, report.started_ms
+            )  # an adopted task began before this node knew of it
         return [
             (
                 Closing(
@@ -194,7 +214,7 @@ class Working:
                     running.work.fence,
                     running.session,
                     running.work.attempt,
-                    running.claimed_ms,
+                    claimed_ms,
                     started_ms=report.started_ms,
                     ended_ms=report.ended_ms,
                     run_us=report.busy_us / ran if ran else 0,

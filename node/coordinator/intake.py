@@ -71,6 +71,7 @@ class Intake:
 
     def know(self, event: m.HandlersKnown) -> None:
         self._lanes.size(event.slots)
+        self._lanes.remote = event.remote
         if event.handlers == self._lanes.handlers:
             return  # only the room of a pool has changed
         waiting = self._lanes.know(event.handlers)
@@ -79,6 +80,13 @@ class Intake:
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:
             self.back(piece)
+
+    def reached(self, event: m.WorkerReached) -> None:
+        if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
+            # The tasks of other queues stay here only while remote workers serve them.
+            self._forwarding.look_at_unserved()
+            for piece in self._lanes.take_out(lambda piece: not self._forwarding.serves(piece.batch.queue)):
+                self.back(piece)
 
     def forwarded(self, ticket: int) -> None:
         for piece in self._forwarding.moved(ticket):
@@ -203,6 +211,9 @@ class Intake:
                 due_ms = self._state.now_ms + max(1, span.detail)
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
+            case Outcome.HELD if span.detail in self._state.fleet.workers:
+                piece.enter(SliceState.HELD)
+                self._state.orphans.append(piece)
             case _:  # claimed by a live session, or an outcome that may be different at the next look
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 

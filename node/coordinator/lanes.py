@@ -21,6 +21,8 @@ its tasks move with it, those that wait and those that run. So their counts stay
 Tasks that must run *apart*, each in a process of its own, have their own lane, because there are few such
 processes. Otherwise they would take the slots of other tasks while they wait for a process.
 
+Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py).
+
 Which of the waiting tasks is next: see fair_queues.py.
 """
 
@@ -37,10 +39,11 @@ from attrs import define, field
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.coordinator.fair_queues import FairQueues, Line, LineCounts
+from oncekeeper.node.coordinator.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
 from oncekeeper.node.coordinator.limit_gate import LimitGate
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads, RemoteWorker
+from oncekeeper.node.coordinator.slices import Seat, TaskSlice
 from oncekeeper.raft.ledger.commands import PutClass
 from oncekeeper.worker.messages import (
     APART,
@@ -103,6 +106,7 @@ class Lane:
     _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
     number: int = 0  # its name in the ledger's line for limits
 
+    name: str = field(default="", kw_only=True)
     waiting: FairQueues = field(factory=FairQueues, kw_only=True)
     by_queue: Counter[str] = field(factory=Counter, init=False)  # outstanding tasks
     _handlers: dict[str, HandlerFlow] = field(factory=dict, init=False)
@@ -199,28 +203,7 @@ class Lane:
             return 1
         return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))
 
-    def claims(
-        self, paused: frozenset[str], is_rerun: Callable[[str], bool], gate: LimitGate, now_ms: int
-    ) -> Iterator[TaskSlice]:
-        """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once."""
-        blocked: set[tuple[str, str]] = set()
-        before: Line | None = None
-        room = 0
-        while (line := self.waiting.next_line(paused, blocked)) is not None:
-            queue, handler = line.queue.name, line.handler
-            if line is not before or room <= 0:  # else ``room`` says what is left for this line
-                room = self.room(handler, is_rerun(handler), now_ms, self._reserved(gate.reserved, queue))
-                if room > 0:
-                    room = min(room, gate.room(queue, handler, self.number, line.turn))
-                if room <= 0:
-                    blocked.add((queue, handler))
-                    continue
-            before = line
-            taken = self.waiting.take(line, room, self.handler(handler).run_us, gate.weight(queue))
-            room -= taken.count
-            yield taken
-
-    def _reserved(self, reserved: Mapping[str, int], queue: str) -> int:
+    def kept_for_others(self, reserved: Mapping[str, int], queue: str) -> int:
         """How many slots are kept free for other queues."""
         others = (count - self.by_queue[name] for name, count in reserved.items() if name != queue)
         return sum(count for count in others if count > 0)
@@ -265,9 +248,12 @@ def slots_for_short(slots: int) -> int:
 class Lanes:
     """All lanes of a node, and which handler belongs to which lane."""
 
-    def __init__(self, settings: CoordinatorSettings) -> None:
+    def __init__(self, settings: CoordinatorSettings, fleet: Fleet) -> None:
         self._settings = settings
+        self._fleet = fleet
         self.handlers: Mapping[str, HandlerInfo] = {}
+        self.remote: frozenset[str] = frozenset()
+        """The handlers that this node's own workers lack."""
         self._ever: dict[str, HandlerInfo] = {}
         """The present handlers, and those that the application had before it was changed. Some of their tasks may
         still run."""
@@ -279,22 +265,24 @@ class Lanes:
         """The handlers that were moved to the lane COMPUTING."""
         self.counts = LineCounts()
         self._numbers = itertools.count()
-        self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_SLOTS)}
+        self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
         self._cancelled: list[Ids | None] = []
         self._cancelled_look_ms = 0
 
     def __iter__(self) -> Iterator[Lane]:
         return iter(self._lanes.values())
 
-    def _lane(self, slots: int, ahead: int = 0) -> Lane:
+    def _lane(self, name: str, slots: int, ahead: int = 0) -> Lane:
         waiting = FairQueues(self.counts)
-        return Lane(slots, self._settings, self.learned, ahead, next(self._numbers), waiting=waiting)
+        return Lane(
+            slots, self._settings, self.learned, ahead, next(self._numbers), name=name, waiting=waiting
+        )
 
     def size(self, slots: Mapping[str, int]) -> None:
         for kind, count in slots.items():
             lane = self._lanes.get(kind)
             if lane is None:
-                self._lanes[kind] = self._lane(count, COMPUTING_AHEAD if kind == COMPUTING else 0)
+                self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
             else:
                 lane.slots = count
 
@@ -303,7 +291,7 @@ class Lanes:
         waiting = self.take_out(lambda piece: True)
         for name, info in handlers.items():
             if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
-                self._lanes[info.lane] = self._lane(0)
+                self._lanes[info.lane] = self._lane(info.lane, 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
                 self._lane_of(name).give(name, self._lanes[info.lane])
                 self._computing.discard(name)
@@ -360,7 +348,70 @@ class Lanes:
         """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once."""
         for lane in self:
             if lane.waiting:
-                yield from lane.claims(paused, self._is_rerun, gate, now_ms)
+                yield from self._claims(lane, paused, gate, now_ms)
+
+    def _claims(
+        self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int
+    ) -> Iterator[TaskSlice]:
+        blocked: set[tuple[str, str]] = set()
+        before: Line | None = None
+        room, seat = 0, None
+        while (line := lane.waiting.next_line(paused, blocked)) is not None:
+            queue, handler = line.queue.name, line.handler
+            if (
+                line is not before or room <= 0 or self._fleet.workers
+            ):  # else ``room`` is what the line has left
+                seat, room = self._room(lane, line, gate, now_ms)
+                if room <= 0:
+                    blocked.add((queue, handler))
+                    continue
+            before = line
+            taken = lane.waiting.take(line, room, lane.handler(handler).run_us, gate.weight(queue))
+            taken.seat = seat
+            room -= taken.count
+            yield taken
+
+    def _room(self, lane: Lane, line: Line, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
+        """Returns who runs the next tasks of the line (None: this node's own pool), and how many of them."""
+        queue, handler, first = line.queue.name, line.handler, line.pieces[0]
+        room = 0
+        if lane.name == UNKNOWN_KIND or self.is_own(first):
+            room = lane.room(
+                handler, self._is_rerun(handler), now_ms, lane.kept_for_others(gate.reserved, queue)
+            )
+        if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
+            count, unfit = self._fleet.unfit(first)
+            room = 0 if takes in unfit else min(room, count)
+        if room > 0:
+            return None, min(room, gate.room(queue, handler, lane.number, line.turn))
+        if not self._fleet.workers or lane.name == UNKNOWN_KIND:
+            return None, 0
+        if (allowed := gate.room(queue, handler, lane.number, line.turn)) <= 0:
+            return None, 0
+        found = self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved)
+        if found is None:
+            self._fleet.lacks_room(lane.name, queue)
+            return None, 0
+        return found[0], min(found[1], allowed)
+
+    def _parts(self, lane: Lane, handler: str) -> int:
+        return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)
+
+    def seat_at(self, worker: RemoteWorker, piece: TaskSlice) -> Seat:
+        lane = self.of(piece)
+        return Seat(worker.lease, worker.name, lane.name, self._parts(lane, piece.batch.handler))
+
+    def is_own(self, piece: TaskSlice) -> bool:
+        """Whether this node's own workers may get the tasks."""
+        if piece.batch.handler in self.remote:
+            return False
+        served, queue = self._settings.served, piece.batch.queue
+        return not served or queue in served or not self._fleet.serves(queue)
+
+    def own_takes(self, piece: TaskSlice) -> str:
+        """Returns the types of the piece's handler in this node's own workers; "" if these must not get it."""
+        info = self.info(piece)
+        return info.takes if info is not None and self.is_own(piece) else ""
 
     def _is_rerun(self, handler: str) -> bool:
         info = self.handlers.get(handler)
@@ -371,6 +422,9 @@ class Lanes:
 
     def _count(self, piece: TaskSlice, count: int) -> None:
         line, queue = self._line(piece), piece.batch.queue
+        if piece.seat is not None:
+            self._fleet.count(piece.seat, queue, count)
+            return
         self.of(piece).claimed(queue, line, count)
         if line == UNKNOWN_KIND:
             stray = piece.batch.handler, queue
@@ -454,7 +508,7 @@ class Lanes:
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Returns for each queue how many of its tasks wait here, and how many run."""
-        waiting, running = Counter[str](), Counter[str]()
+        waiting, running = Counter[str](), Counter(self._fleet.by_queue)
         for lane in self:
             running.update(lane.by_queue)
             for piece in lane.waiting.pieces():

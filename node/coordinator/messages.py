@@ -19,7 +19,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.due_queue import EnqueueDue as EnqueueDue
 from oncekeeper.node.coordinator.due_queue import FetchDue as FetchDue
 from oncekeeper.node.coordinator.due_queue import LoadDue as LoadDue
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.slices import Seat, TaskSlice
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -87,6 +87,49 @@ class HandlersKnown(msgspec.Struct, frozen=True):
 
     handlers: Mapping[str, HandlerInfo]
     slots: Mapping[str, int]
+    remote: frozenset[str] = frozenset()
+    """Those of the handlers that only remote workers have."""
+
+
+class RemoteWorker(msgspec.Struct, frozen=True):
+    lease: int
+    name: str
+    queues: frozenset[str]  # empty: all
+    code: bytes
+    takes: Mapping[str, str]  # ``HandlerInfo.takes`` of each of its handlers
+    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more
+
+
+class WorkerReached(msgspec.Struct, frozen=True):
+    """This node reaches the remote worker with this lease, or no longer (None)."""
+
+    lease: int
+    worker: RemoteWorker | None
+
+
+LoadKey = tuple[int, str, bool]
+"""A lease, a lane, and whether the tasks are long."""
+
+
+class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
+    """What one node uses and wants of the remote workers (fleet.py)."""
+
+    parts: dict[LoadKey, int] = {}
+    hungry: frozenset[tuple[str, str]] = frozenset()  # lanes and queues
+
+
+class OthersUse(msgspec.Struct, frozen=True):
+    node: str
+    load: NodeLoad
+
+
+class Unfollowed(msgspec.Struct, frozen=True):
+    """This node will hear no more of some tasks of a Work that a remote worker has or had. Their claim is not ours
+    to settle: the ledger is asked about them again after ``wait_ms``."""
+
+    number: int
+    runs: tuple[tuple[int, int], ...]  # positions: (first, count)
+    wait_ms: int
 
 
 class OthersAsked(msgspec.Struct, frozen=True):
@@ -226,7 +269,7 @@ Event = (
     SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
-    | EconomyChanged
+    | EconomyChanged | WorkerReached | OthersUse | Unfollowed
 )  # fmt: skip
 
 
@@ -260,6 +303,14 @@ class Dispatch(msgspec.Struct, frozen=True):
     work: Work
     ready: Ready | None = None
     """None: it is unknown, or the tasks ran before, or this only checks them."""
+    seat: Seat | None = None
+    """The remote worker whose lease holds the claim."""
+    is_adopted: bool = False
+    """Whether another node has made the claim. Then the worker is only asked what became of the tasks."""
+
+
+class TellLoad(msgspec.Struct, frozen=True):
+    """Tell the other nodes ``Coordinator.take_load()`` soon."""
 
 
 class Park(msgspec.Struct, frozen=True):
@@ -340,7 +391,7 @@ class Release(msgspec.Struct, frozen=True):
 
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release
-    | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward
+    | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
 )  # fmt: skip
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from operator import attrgetter
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -61,10 +61,11 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.CLAIMING: _LEFT
     | _LINKED
     | {_S.READY, _S.STORING, _S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD, _S.SORTING},
-    _S.RUNNING: frozenset({_S.RUNNING, _S.SETTLING, _S.PARKING}),  # to itself: another worker gets it
+    # to itself: another worker gets it. To HELD and back: a remote worker has it, and another node may follow it
+    _S.RUNNING: frozenset({_S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD}),
     _S.SETTLING: frozenset({_S.PASSED, _S.TIMED, _S.STORING, _S.SORTING}),
     _S.TIMED: frozenset({_S.SORTING, _S.STORING}),
-    _S.HELD: frozenset({_S.SORTING, _S.STORING}),
+    _S.HELD: frozenset({_S.SORTING, _S.STORING, _S.HELD, _S.RUNNING}),
     _S.ELSEWHERE: frozenset({_S.SORTING}),
     _S.BLOCKED: frozenset({_S.SORTING, _S.STORING}),
     _S.FORWARDING: frozenset({_S.PASSED}),
@@ -79,6 +80,15 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
 
 class WrongMove(Exception):
     """The coordinator gave a slice a state that must not follow its last one."""
+
+
+class Seat(NamedTuple):
+    """The remote worker for which tasks are claimed, and what each of them takes there (fleet.py)."""
+
+    lease: int
+    name: str
+    lane: str
+    parts: int
 
 
 class TaskSlice(msgspec.Struct, eq=False):
@@ -111,6 +121,8 @@ class TaskSlice(msgspec.Struct, eq=False):
     """Whether our replica was confirmed to be up to date since this node last began to sort the piece."""
     is_apart: bool = False
     """Whether it waits and is counted in the lane APART. It is set before the piece waits for a claim."""
+    seat: Seat | None = None
+    """None: this node's own workers run it. It is set before each claim."""
     _ids: Ids | None = None
 
     def enter(self, state: SliceState) -> None:
@@ -192,6 +204,7 @@ class TaskSlice(msgspec.Struct, eq=False):
         part.turn = self.turn
         part.is_sure = self.is_sure
         part.is_apart = self.is_apart
+        part.seat = self.seat
         return part
 
     def __repr__(self) -> str:
@@ -249,6 +262,7 @@ class JoinedSlice(TaskSlice, kw_only=True):
                 turn=self.turn,
                 is_sure=self.is_sure,
                 is_apart=self.is_apart,
+                seat=self.seat,
             )
         members = self.members[at : at + count]
         offset = min([member.offset for member in members])

@@ -11,6 +11,7 @@ from oncekeeper.node.coordinator.dead_letters import Parking
 from oncekeeper.node.coordinator.delays import Delays
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.fleet import Fleet
 from oncekeeper.node.coordinator.forwarder import Forwarder
 from oncekeeper.node.coordinator.in_flight import ClaimedIds, Working
 from oncekeeper.node.coordinator.lanes import Lanes
@@ -20,6 +21,7 @@ from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.second_copies import SecondCopies
 from oncekeeper.node.coordinator.settlements import Closings
+from oncekeeper.node.coordinator.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
 
@@ -41,7 +43,8 @@ class CoordinatorState:
         """For tickets and for work."""
 
         self.partitions = Partitions(settings)
-        self.lanes = Lanes(settings)
+        self.fleet = Fleet(ledger, settings.node)
+        self.lanes = Lanes(settings, self.fleet)
         self.gate = LimitGate(ledger)
         self.bodies = BodyRoom(settings.bodies_bytes_max)
         self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
@@ -49,10 +52,12 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         self.delays: Delays | None = None
         """None if the log keeps no delayed tasks."""
-        self.forwarding = Forwarder(settings.served, self.numbers)
+        self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()
         self.working = Working(self.numbers)
+        self.orphans: Left[TaskSlice] = Left()
+        """Tasks that a remote worker holds, and that perhaps no node follows."""
         self.stops = Stops(ledger)
         self.closings = Closings()
         self.suspects = Suspects(ledger, settings, self.numbers, self.other_apps)

@@ -32,6 +32,8 @@ class OtherNodes:
     _is_expected: Callable[[str], bool]
     """Whether code that is about to be deployed here has the handler."""
     _own: Callable[[], Mapping[str, HandlerInfo]]
+    _may_come: Callable[[str], bool] = lambda handler: False
+    """Whether the next remote worker may have the handler."""
 
     async def have(self, handlers: frozenset[str]) -> dict[str, bool | None]:
         """Returns for each handler whether another node has it; None if no node that answered has it,
@@ -44,9 +46,17 @@ class OtherNodes:
         return {
             handler: self._noted(handler, self._having(handler, known))
             or self._is_expected(handler)
+            or self._awaits_worker(handler)
             or absent
             for handler in handlers
         }
+
+    def _awaits_worker(self, handler: str) -> bool:
+        if is_awaited := self._may_come(handler):
+            self._notes[waits_note(handler)] = (
+                f"tasks of {handler!r} wait: no worker has declared this handler"
+            )
+        return is_awaited
 
     def _having(self, handler: str, known: Mapping[str, Mapping[str, str]]) -> list[str]:
         own = self._own().get(handler)

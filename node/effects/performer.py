@@ -65,6 +65,8 @@ class Performer:
     _clock: Clock
     _proposer: Proposer
     _pools: WorkerPools
+    _dispatch: Callable[[m.Dispatch], None]
+    _tell_load: Callable[[], None]
     _records: RecordsPart
     _log: RetryingLog
     _guard: GuardPart
@@ -121,12 +123,14 @@ class Performer:
             case m.Propose():
                 self._spawn(self._ask(effect))
             case m.Dispatch(work, ready):
-                self._pools.submit(work)
+                self._dispatch(effect)
                 if ready is not None:
                     waited_ms = self._clock.wall_ms() - ready.since_ms
                     self._counts.waited(ready.queue, waited_ms, len(work.bodies), is_delayed=work.due_ms > 0)
             case m.Release(number, at, count):
                 self._pools.release(number, at, count)
+            case m.TellLoad():
+                self._tell_load()
             case m.Remember(attempts):
                 self._records.add_attempts(attempts)
                 self._counts.ended(attempts)

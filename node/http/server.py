@@ -18,7 +18,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from functools import cache
+from functools import cache, partial
 
 from aiohttp import web
 
@@ -47,6 +47,7 @@ from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.http.submit import ROUNDS
 from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.http.worker_log import WORKER_LOG
+from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
 from oncekeeper.node.operations.related_tasks import RelatedTasks
 from oncekeeper.node.operations.submit import IdBlocks
@@ -122,6 +123,8 @@ class HttpServer:
             app.router.add_route(route.method, route.path, serve, name=route.name)
             if route.path == HEALTH:
                 app.router.add_route("HEAD", route.path, serve)  # some load balancers use HEAD
+        for path, name, socket in SOCKETS:
+            app.router.add_route("GET", path, partial(socket, self._node), name=name)
         return app
 
     def _serve(self, route: Route) -> Callable[[web.Request], Awaitable[web.Response]]:
@@ -141,6 +144,8 @@ class HttpServer:
         began = time.perf_counter()
         response = await self._answer(request, handler)
         route = request.match_info.route.name or "none"
+        if isinstance(response, web.WebSocketResponse):
+            return response  # its time is that of the whole connection
         self._node.counts.answered(route, response.status, time.perf_counter() - began)
         if self._listener is not None and self._listener.is_stranger(request.transport):
             # The listener allows only a limited number of connections without a token. Close each after one

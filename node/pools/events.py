@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
+from collections.abc import Sequence
 from typing import assert_never
 
 import msgspec
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.worker.messages import RecentMean
+from oncekeeper.worker.messages import Ended, Part, RecentMean
 from oncekeeper.worker.output import PrintedLine
 from oncekeeper.worker.work_journal import COROUTINE_CELLS, THREAD_CELLS
 
 _log = logging.getLogger("oncekeeper.node")
+
+FAULTS = frozenset({Ended.RAISED, Ended.INVALID, Ended.CRASHED, Ended.TIMED_OUT})
 
 
 class WorkerStartError(Exception):
@@ -157,6 +160,12 @@ class HandlerStats(msgspec.Struct):
     killed: int = 0  # at their time-to-run
     durations: Histogram = msgspec.field(default_factory=Histogram)
     _run_us: RecentMean = msgspec.field(default_factory=RecentMean)
+
+    def add_parts(self, parts: Sequence[Part], busy_us: int) -> None:
+        """Counts the tasks of one report."""
+        if ran := sum(part.count for part in parts if part.ended is not Ended.NOT_STARTED):
+            errors = sum(part.count for part in parts if part.ended in FAULTS)
+            self.add(ran, errors, sum(part.count for part in parts if part.ended is Ended.TIMED_OUT), busy_us)
 
     def add(self, tasks: int, errors: int, killed: int, busy_us: int) -> None:
         if busy_us:  # 0: the worker died, so it is unknown how long its tasks took

@@ -24,6 +24,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
 from oncekeeper.node.pools.events import (
+    FAULTS,
     AtWork,
     HandlerMoved,
     HandlersChanged,
@@ -77,7 +78,6 @@ CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
 STOPPED = "the node stopped"
 LEASE_OVER = "the node's lease ran out"
 CHANGED = "the application was changed"
-_FAULTS = frozenset({Ended.RAISED, Ended.INVALID, Ended.CRASHED, Ended.TIMED_OUT})
 
 
 class WorkerPools:
@@ -125,7 +125,7 @@ class WorkerPools:
         self.pulled = PulledTasks(self._hand_to_programs, self._take_pulled, self._has_lease, on_event)
         self._of_programs: list[Report] = []  # not told yet
         self._handed: dict[int, Handed] = {}  # by Work number, until released
-        self._stats: dict[str, HandlerStats] = {}
+        self.handler_stats: dict[str, HandlerStats] = {}
         self._run_times = RunTimes()
         self._moved: set[str] = set()  # handlers whose last tasks were sent to the lane COMPUTING
         self._starved: WaitingWork | None = (
@@ -142,6 +142,8 @@ class WorkerPools:
 
     async def start(self) -> None:
         """Makes the journals and starts the workers. Returns when the handlers are known. Raises WorkerStartError.
+
+        Without an application it starts no worker, and can only give tasks to programs that pull them.
 
         Call it on the main thread, because workers die with the thread that has started them.
         """
@@ -235,6 +237,18 @@ class WorkerPools:
         """Returns how many tasks can run at once."""
         return sum(self._capacity(slot, is_async) for slot in self._supervisor.slots[kind] if slot.ready)
 
+    def rooms(self) -> dict[str, int]:
+        """Returns how many tasks of each lane can run at once, also in processes that are started on demand."""
+        settings, threads = self._settings, self._room("io")
+        return {
+            "io": threads,
+            "async": self.slots("io", is_async=True),
+            "cpu": settings.cpu_workers or threads,
+            COMPUTING: self._room(COMPUTING) - COMPUTING_AHEAD if settings.cpu_workers else threads,
+            ISOLATED: self._supervisor.processes or settings.isolated_workers,
+            APART: settings.isolated_workers,
+        }
+
     def stats(self) -> PoolStats:
         workers = tuple(
             WorkerStats(slot.process.pid, slot.kind, slot.ready, slot.tasks, rss_bytes(slot.process.pid))
@@ -243,7 +257,11 @@ class WorkerPools:
         )
         queued = {name: lane.tasks for name, lane in self._lanes.items()} | {PULLED: self.pulled.waiting}
         return PoolStats(
-            dict(self._stats), workers, queued, self._supervisor.restarts, self._supervisor.doubts.dropped
+            dict(self.handler_stats),
+            workers,
+            queued,
+            self._supervisor.restarts,
+            self._supervisor.doubts.dropped,
         )
 
     def at_work(self) -> AtWork:
@@ -429,7 +447,7 @@ class WorkerPools:
         return self.slots(kind) + max(0, self._settings.cpu_workers - started) + COMPUTING_AHEAD
 
     def _run_us(self, handler: str) -> float:
-        stats = self._stats.get(handler)
+        stats = self.handler_stats.get(handler)
         return stats.run_us if stats is not None and stats.tasks else GUESS_US
 
     # --- what workers report -----------------------------------------------------------------------------------
@@ -555,7 +573,7 @@ class WorkerPools:
             taken.append(part)
             slot.tasks -= part.count
             slot.coroutines -= part.count if handed.is_on_loop else 0
-            if part.ended in _FAULTS:
+            if part.ended in FAULTS:
                 errors += part.count
             if part.ended is not Ended.NOT_STARTED:
                 ran += part.count
@@ -569,9 +587,9 @@ class WorkerPools:
             slot.has_run = True
             slot.failures = 0
         if handed.work.mode is Mode.RUN and ran:
-            killed = sum(part.count for part in taken if part.ended is Ended.TIMED_OUT)
-            stats = self._stats.setdefault(handed.work.handler, HandlerStats())
-            stats.add(ran, errors, killed, report.busy_us)
+            self.handler_stats.setdefault(handed.work.handler, HandlerStats()).add_parts(
+                taken, report.busy_us
+            )
             if report.busy_us and not errors:
                 self._run_times.succeeded(handed.work.handler, report.busy_us // ran)
         if handed.untold == 0:

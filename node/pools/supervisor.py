@@ -110,8 +110,9 @@ class WorkerSupervisor:
         self._make_journals()
         self._is_started = True
         self.set_lease(lease_ns)
-        self._fill("io")
-        await self._hello
+        if self._spec.app_ref:
+            self._fill("io")
+            await self._hello
 
     def _make_journals(self) -> None:
         """Makes all journals, and then the manifest that names them. Only then may work be handed over."""

@@ -58,7 +58,7 @@ class Assignment:
     def assign(self) -> None:
         """Call it when sessions, or the partitions that the log assigns, may have changed."""
         takes_part = bool(self._session.session) and not self._session.fenced and not self._session.is_aside
-        takes_part = takes_part and self._config.consumes and bool(self._config.app)
+        takes_part = takes_part and self._config.takes_tasks
         if self._log.group is not None:
             # The log assigns the partitions. Without a session this node leaves the log's group, too.
             self._log.group.want(takes_part)

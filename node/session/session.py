@@ -151,7 +151,7 @@ class SessionKeeper:
         config = self._config
         # A node without an application reads no tasks, and one that stops begins none. As a consumer it would still
         # own partitions, and their tasks would not run.
-        consumes = config.consumes and bool(config.app) and not self._hands_on and not self.is_aside
+        consumes = config.takes_tasks and not self._hands_on and not self.is_aside
         # Add one step of the ledger's clock. An Advance that is applied after a heartbeat may count time that
         # passed before it; without the addition the session could lapse before the lease ends.
         timeout_ms = config.session_timeout_ms + LedgerSettings().advance_ms_max

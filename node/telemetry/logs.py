@@ -34,10 +34,24 @@ class JsonLines(logging.Formatter):
         return json.dumps(line, ensure_ascii=False)
 
 
-def set_up_logging(node: str, level: int = logging.INFO) -> None:
+class TextLines(logging.Formatter):
+    """For people who read a remote worker's log."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        about = getattr(record, "about", {})
+        task = f"[{about['handler']} {about['task']}] " if about.get("task") else ""
+        trace = self.formatException(record.exc_info) if record.exc_info else about.get("exception", "")
+        lines = f"{task}{record.getMessage()}\n{trace}".rstrip().split("\n")
+        # A task's text must not move the cursor, or look like a line of ours.
+        shown = ("".join(char if char.isprintable() else repr(char)[1:-1] for char in line) for line in lines)
+        seconds = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record.created))
+        return f"{seconds} {record.levelname.lower():7} " + "\n    ".join(shown)
+
+
+def set_up_logging(node: str, level: int = logging.INFO, *, as_json: bool = True) -> None:
     """Sets up logging for the whole process. The main program calls it once."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines(node))
+    handler.setFormatter(JsonLines(node) if as_json else TextLines())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)

@@ -22,7 +22,8 @@ LINES: Sequence[Sequence[str]] = (
     ("chaos/pytest_plugin.py", "node/local_api.py"),
     ("chaos/testing", "node/http", "node/node.py"),
     ("node/recovery", "node/shutdown.py"),
-    ("chaos/harness", "node/code", "node/leader", "node/session"),
+    ("node/remote",),
+    ("chaos/harness", "node/agent", "node/code", "node/leader", "node/session"),
     ("chaos/workload", "node/effects", "node/operations", "node/peers.py"),
     (
         "chaos/strike_and_heal.py",
@@ -32,7 +33,7 @@ LINES: Sequence[Sequence[str]] = (
         "node/http_session.py",
         "node/ports.py",
     ),
-    ("node/telemetry", "raft/replica.py"),
+    ("node/links.py", "node/telemetry", "raft/replica.py"),
     (
         "chaos/recording",
         "node/chaos_hooks.py",

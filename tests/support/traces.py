@@ -304,7 +304,7 @@ class Story(World):
             case bool():
                 return (
                     ""
-                    if name in ("running", "gave_up", "failed", "runs_apart") and not value
+                    if name in ("running", "gave_up", "failed", "runs_apart", "is_adopted") and not value
                     else f"{name}={value}"
                 )
             case int() if name in ("partition", "offset", "base"):

@@ -24,7 +24,7 @@ def test_a_body_that_no_worker_can_look_at_is_a_node_that_is_not_available() -> 
         raise WorkerStartError("no worker could validate: the node's lease ran out")
 
     node = MagicMock()
-    node.pools.questions.validate = validate
+    node.runners.validate = validate
     api = LocalNodeApi(node)
     with pytest.raises(Unavailable, match="lease ran out"):
         asyncio.run(api.validate("shop.charge", [b"{}"]))

@@ -11,6 +11,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.fair_queues import PRIORITY_MS, FairQueues
+from oncekeeper.node.coordinator.fleet import Fleet
 from oncekeeper.node.coordinator.in_flight import Working
 from oncekeeper.node.coordinator.lanes import Lane, Lanes
 from oncekeeper.node.coordinator.learned_classes import (
@@ -91,7 +92,7 @@ def test_a_handler_that_rests_is_claimed_carefully_again() -> None:
 
 
 def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handler() -> None:
-    lanes = Lanes(CoordinatorSettings("n1"))
+    lanes = Lanes(CoordinatorSettings("n1"), Fleet(Ledger(1), "n1"))
     letters, parcels = (
         msgspec.structs.replace(handler(name), kind="pulled", length="long")
         for name in ("app.letter", "app.parcel")

@@ -81,7 +81,7 @@ class Replica:
 
 
 def keeper(replica: Replica) -> SessionKeeper:
-    node = {"node_id": "this", "http": "", "app": "shop:app", "consumes": True, "served_queues": frozenset()}
+    node = {"node_id": "this", "http": "", "takes_tasks": True, "served_queues": frozenset()}
     config = SimpleNamespace(session_timeout_ms=4000, fence_margin_ms=1000, heartbeat_ms=0, **node)
     session = SessionKeeper(
         cast(NodeConfig, config),

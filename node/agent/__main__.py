@@ -1,0 +1,112 @@
+"""Runs a remote worker on real parts: ``python -m oncekeeper.node.agent OPTIONS``.
+
+``oncekeeper worker`` replaces its own process by this one, so that the modules of the command line take no memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.errors import NoCluster
+from oncekeeper.host.systems import BOOT_CLOCK, try_lock
+from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
+from oncekeeper.node.agent.options import WorkerOptions
+from oncekeeper.node.agent.websocket import Dialer
+from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.telemetry.logs import set_up_logging
+from oncekeeper.worker.messages import Report
+from oncekeeper.worker.remote_messages import SECRET_BYTES
+
+FOLDER_PREFIX = "oncekeeper-worker-"
+IN_USE = "in-use"
+
+
+@contextmanager
+def journal_folder() -> Iterator[Path]:
+    """Makes a temporary folder for the work journals, and deletes those of workers that were killed."""
+    for mark in Path(tempfile.gettempdir()).glob(f"{FOLDER_PREFIX}*/{IN_USE}"):
+        with suppress(OSError), mark.open("rb") as other:
+            if mark.parent.lstat().st_uid == os.geteuid() and try_lock(other.fileno()):
+                shutil.rmtree(mark.parent, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX, ignore_cleanup_errors=True) as name:
+        folder = Path(name)
+        with (folder / "new").open("wb") as lock:
+            try_lock(lock.fileno())
+            (folder / "new").rename(folder / IN_USE)  # only now may other workers find it
+            yield folder
+
+
+async def run(options: WorkerOptions, folder: Path) -> None:
+    cluster, host = find_cluster(), socket.gethostname()
+    dialer = Dialer(cluster.token, tls_context(cluster.ca) if cluster.urls[0].startswith("https") else None)
+    pool_settings = PoolSettings(
+        cpu_workers=options.cpu_workers,
+        isolated_workers=options.isolated_workers,
+        io_threads=options.threads,
+        async_tasks_max=options.async_tasks,
+        memory_bytes_max=options.memory_bytes,
+        node=host,
+        is_remote=True,
+    )
+
+    def make_pools(
+        on_reports: Callable[[list[Report]], None], on_event: Callable[[PoolEvent], None]
+    ) -> WorkerPools:
+        return WorkerPools(
+            options.app, options.app_dir, pool_settings, folder / "work", 1, on_reports, on_event
+        )
+
+    settings = AgentSettings(
+        host=host,
+        release=options.release,
+        secret=secrets.token_bytes(SECRET_BYTES),
+        queues=options.queues,
+        drain_s=options.drain_s,
+        replaces_app=options.replaces_app,
+    )
+    connects = [partial(dialer.connect, url) for url in cluster.urls]
+    agent = Agent(settings, connects, make_pools, lambda: time.clock_gettime_ns(BOOT_CLOCK) // 1_000_000)
+    set_up_logging(host, as_json=options.logs_json)
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(end_at_once)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, agent.stop)
+    await agent.run()
+
+
+def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+    """Ends the process if one of its own callbacks has failed. Otherwise it would keep its lease, and its tasks
+    would wait for ever. The reapers kill the handlers."""
+    loop.default_exception_handler(context)
+    if isinstance(context.get("exception"), Exception) and "handle" in context and "transport" not in context:
+        os._exit(1)
+
+
+def main(text: str) -> None:
+    try:
+        with journal_folder() as folder:
+            asyncio.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
+    except (NoCluster, NotWelcome, WorkerStartError) as error:
+        sys.exit(f"error: {error}")
+    except OSError as error:
+        sys.exit(f"error: a worker needs a temporary folder for its work journals (TMPDIR): {error}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,383 @@
+"""A remote worker: keeps a connection to some node and a lease, and gives the work that comes to its pools.
+
+The pools, their reapers and their journals are those of a node (node/pools/). So the reapers kill all work when
+the lease ends, also if this process is paused. The lease counts from when the worker *sent* its last confirmed
+ping, as a node's does (node/session/session.py).
+
+Tasks run on while there is no connection. After a lost lease the worker says what became of its tasks, and goes on
+under a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final, assert_never
+
+import msgspec
+
+from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.node.agent.held_works import HeldWorks
+from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
+from oncekeeper.node.pools.events import PoolEvent, Printed, log_event
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.worker import remote_messages as r
+from oncekeeper.worker.messages import Ended, Mode, Part, Report
+
+_log = logging.getLogger("oncekeeper.worker")
+
+ANSWER_S: Final = 5.0
+"""How long a node may take to accept a worker that has no lease."""
+PAUSE_S, PAUSE_S_MAX = 0.05, 2.0
+SETTLE_S_MAX: Final = 5.0
+"""How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
+LEAVE_S_MAX: Final = 10.0
+LOOK_S: Final = 0.02
+
+_from_gateway = msgspec.msgpack.Decoder(list[r.ToWorker])
+_from_node = msgspec.msgpack.Decoder(r.NodeSays)
+
+
+class NotWelcome(Exception):
+    """The cluster refuses this worker, and another try would not help."""
+
+
+class AgentSettings(msgspec.Struct, frozen=True, kw_only=True):
+    host: str
+    release: str
+    secret: bytes
+    queues: tuple[str, ...] = ()
+    drain_s: float = 3600.0
+    replaces_app: bool = False
+
+
+class Agent:
+    """``connects``: one function for each address of the cluster. They raise LinkBroken or NotWelcome.
+    ``clock_ms``: the clock of the pools' leases."""
+
+    def __init__(
+        self,
+        settings: AgentSettings,
+        connects: Sequence[Callable[[], Awaitable[Link]]],
+        make_pools: Callable[[Callable[[list[Report]], None], Callable[[PoolEvent], None]], WorkerPools],
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._settings = settings
+        self._connects = connects
+        self._clock_ms = clock_ms
+        self._random = random.Random(settings.secret)
+        self.pools = make_pools(self._reported, self._pool_event)
+        self.lease = 0
+        self.name = ""
+        self._held = HeldWorks()
+        self._incarnation = self._connections = 0
+        self._lease_ms = self._deadline_ms = 0
+        self._fence_timer: asyncio.TimerHandle | None = None
+        self._former: r.Statement | None = None
+        self._has_lapsed = self._is_told = False
+        self._channel: LinkChannel[r.ToWorker] | None = None  # only after the Welcome
+        self._confirmed_ms = 0  # when the last confirmed ping was sent
+        self._open_claims = 0  # as of the last renewal
+        self._rooms: dict[str, int] = {}
+        self._is_loaded = asyncio.Event()
+        self._stop = asyncio.Event()
+        self._is_leaving = False
+        self._trouble = ""
+
+    # --- start and stop -----------------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Lets the running tasks finish, and makes ``run`` end. A second call kills them."""
+        if self._stop.is_set():
+            self.pools.kill_all()
+        self._stop.set()
+        self._tell_rooms()
+
+    async def run(self) -> None:
+        """Raises WorkerStartError or NotWelcome."""
+        # It connects while the application loads, so that a wrong token or address shows at once.
+        connecting = asyncio.ensure_future(self._stay_connected())
+        working = asyncio.ensure_future(self._work())
+        try:
+            await asyncio.wait((connecting, working), return_when=asyncio.FIRST_COMPLETED)
+            (connecting if connecting.done() else working).result()
+        finally:
+            for task in (connecting, working):
+                task.cancel()
+            await asyncio.gather(connecting, working, return_exceptions=True)
+            # A worker that is refused later lets its tasks run for the rest of its lease.
+            await self.pools.stop(max(0, self._deadline_ms - self._clock_ms()) / 1000)
+            if self._fence_timer is not None:
+                self._fence_timer.cancel()
+
+    async def _work(self) -> None:
+        starting = asyncio.ensure_future(self.pools.start())
+        stopping = asyncio.ensure_future(self._stop.wait())
+        try:
+            await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+            if not starting.done():
+                return
+            starting.result()
+            self._is_loaded.set()
+            await stopping
+        finally:
+            starting.cancel()
+            stopping.cancel()
+        _log.info("stopping: running tasks may finish for %g s", self._settings.drain_s)
+        await self.pools.stop(self._settings.drain_s)
+        await self._leave()
+
+    async def _leave(self) -> None:
+        """Waits until the nodes have settled all, and gives the lease back."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_S_MAX):
+                asked_ms = 0
+                while self.lease and (not self._held.is_empty or self._open_claims or not asked_ms):
+                    asked_ms = self._clock_ms()
+                    self._send(r.LeasePing(asked_ms, is_urgent=True))
+                    await asyncio.sleep(LOOK_S)
+                    while self.lease and self._confirmed_ms < asked_ms:
+                        await asyncio.sleep(LOOK_S)
+        self._is_leaving = True
+        self._say_goodbye()
+        try:
+            async with asyncio.timeout(LEAVE_S_MAX):
+                while self.lease or self._former is not None:
+                    await asyncio.sleep(LOOK_S)
+        except TimeoutError:
+            _log.warning("no node could be told that this worker ends: its lease will lapse")
+
+    def _say_goodbye(self) -> None:
+        self._send(r.Goodbye(r.Statement(self.lease, self._held.outcomes())))
+
+    # --- the connection -----------------------------------------------------------------------------------------
+
+    async def _stay_connected(self) -> None:
+        turn, pause_s = self._random.randrange(len(self._connects)), 0.0
+        while True:
+            began_ms = self._clock_ms()
+            try:
+                await self._serve(self._connects[turn % len(self._connects)])
+            except (LinkBroken, TimeoutError) as error:
+                self._tell(str(error) or "the node has not answered in time")
+            if self._has_lapsed:
+                await self._begin_anew()
+            # At random, because all workers of a node that has died come at the same moment.
+            is_steady = self._clock_ms() - began_ms > 1000 * PAUSE_S_MAX
+            pause_s = (
+                PAUSE_S if is_steady else min(PAUSE_S_MAX, self._answer_s / 4, max(PAUSE_S, 1.5 * pause_s))
+            )
+            await asyncio.sleep(pause_s * self._random.random())
+            turn += 1
+
+    @property
+    def _answer_s(self) -> float:
+        """How long to wait for a node. Within one lease there must be time to notice one that is silent, to come
+        to it again through a load balancer, and to try another."""
+        return self._lease_ms / 5000 if self._clock_ms() < self._deadline_ms else ANSWER_S
+
+    def _tell(self, trouble: str) -> None:
+        if trouble != self._trouble and not self._is_leaving:
+            _log.warning("no connection to the cluster, trying again: %s", trouble)
+        self._trouble = trouble
+
+    async def _serve(self, connect: Callable[[], Awaitable[Link]]) -> None:
+        async with asyncio.timeout(self._answer_s):
+            link = await connect()
+        async with LinkChannel(link, _from_gateway) as channel:
+            await self._is_loaded.wait()
+            pinging = None
+            try:
+                async with asyncio.timeout(self._answer_s) as patience:
+                    sent_ms = self._greet(channel)
+                    async for message in channel.messages():
+                        if isinstance(message, r.Lapsed):
+                            self._has_lapsed, self._is_told = True, message.is_told
+                            return
+                        if isinstance(message, r.Welcome):
+                            self._welcomed(channel, message, sent_ms)
+                            pinging = asyncio.ensure_future(self._ping())
+                        else:
+                            self._take(message)
+                        if isinstance(message, r.Welcome | r.LeaseRenewed) and not patience.expired():
+                            # The next ping, and the time in which the gateway should have answered it.
+                            wait_s = 2.5 * self._lease_ms / r.PINGS / 1000
+                            patience.reschedule(asyncio.get_running_loop().time() + wait_s)
+            except TimeoutError:
+                channel.abort()
+                raise
+            finally:
+                self._channel = None
+                if pinging is not None:
+                    pinging.cancel()
+
+    def _greet(self, channel: LinkChannel[r.ToWorker]) -> int:
+        settings, now_ms = self._settings, self._clock_ms()
+        self._connections += 1
+        self._rooms = self._present_rooms()
+        hello = r.Enlistment(
+            settings.host,
+            settings.secret,
+            self._incarnation,
+            self.lease,
+            self._connections,
+            now_ms,
+            settings.queues,
+            packed(tuple(self.pools.handlers.values())),
+            self._rooms,
+            self._former,
+            settings.replaces_app,
+        )
+        channel.send(r.Greeting(r.PROTOCOL, settings.release, packed(hello)))
+        return now_ms
+
+    def _welcomed(self, channel: LinkChannel[r.ToWorker], welcome: r.Welcome, sent_ms: int) -> None:
+        queues = ", ".join(welcome.queues) or "all queues"
+        _log.info(
+            "worker %s is connected to node %s, and takes tasks of %s", welcome.name, welcome.gateway, queues
+        )
+        self.lease, self.name, self._lease_ms = welcome.lease, welcome.name, welcome.lease_ms
+        self._channel, self._former, self._trouble = channel, None, ""
+        self._confirmed(sent_ms)
+        self._tell_rooms()
+        if self._is_leaving:
+            self._say_goodbye()
+
+    async def _ping(self) -> None:
+        while True:
+            await asyncio.sleep(self._lease_ms / r.PINGS / 1000)
+            self._send(r.LeasePing(self._clock_ms()))
+
+    def _send(self, message: r.FromWorker) -> None:
+        if self._channel is not None:
+            self._channel.send(message)
+
+    def _take(self, message: r.LeaseRenewed | r.TurnedAway | r.FromNode) -> None:
+        match message:
+            case r.FromNode(node, lease, body):
+                if lease == self.lease and not self._is_leaving:
+                    self._obey(node, body)
+            case r.LeaseRenewed():
+                self._confirmed(message.clock_ms)
+                self._held.forget_settled(message.index, message.open)
+                self._open_claims = len(message.open)
+                self.pools.forget_doubts(
+                    set
+                )  # only this process reads the journals, and it has their reports
+                for task_id in message.stopped:
+                    self.pools.stop_task(task_id)
+            case r.TurnedAway(why, is_final):
+                raise NotWelcome(why) if is_final else LinkBroken(why)
+            case _:
+                assert_never(message)
+
+    # --- the lease ----------------------------------------------------------------------------------------------
+
+    def _confirmed(self, sent_ms: int) -> None:
+        self._confirmed_ms = max(self._confirmed_ms, sent_ms)
+        deadline_ms = sent_ms + self._lease_ms
+        if deadline_ms <= max(self._deadline_ms, self._clock_ms()):
+            return
+        if self._fence_timer is not None:
+            self._fence_timer.cancel()
+        self._deadline_ms = deadline_ms
+        self.pools.set_lease(deadline_ms * 1_000_000)
+        self._look_at_lease()
+        self._tell_rooms()
+
+    def _look_at_lease(self) -> None:
+        if (left_ms := self._deadline_ms - self._clock_ms()) > 0:
+            self._fence_timer = asyncio.get_running_loop().call_later(left_ms / 1000, self._look_at_lease)
+            return
+        _log.error("no node has renewed the lease in time: stopping work before the lease can lapse")
+        self._fence()
+
+    def _fence(self) -> None:
+        self.pools.kill_all()
+        self._deadline_ms = 0
+        if self._fence_timer is not None:
+            self._fence_timer.cancel()
+        self._tell_rooms()
+
+    async def _begin_anew(self) -> None:
+        """Ends all work of a lease that is gone, and keeps its outcomes for the next Enlistment."""
+        if not self._is_leaving:
+            _log.warning("the lease has lapsed: this worker begins anew")
+        self._fence()
+        while not self._held.is_idle:  # the pools report when the processes and their programs are gone
+            await asyncio.sleep(LOOK_S)
+        if self.lease and not self._is_told:
+            self._former = r.Statement(self.lease, self._held.outcomes())
+        self._held, self.lease, self._open_claims, self._has_lapsed = HeldWorks(), 0, 0, False
+        self._incarnation += 1
+        if self._is_leaving and self._former is None:
+            await asyncio.Event().wait()  # ``run`` ends now
+
+    # --- work ---------------------------------------------------------------------------------------------------
+
+    def _obey(self, node: str, body: msgspec.Raw) -> None:
+        try:
+            message = _from_node.decode(body)
+        except UNDECODABLE as error:
+            raise LinkBroken(f"node {node} has broken the protocol: {error}") from None
+        match message:
+            case r.RunWork():
+                self._run(node, message)
+            case r.Ask(session, number):
+                reports = self._held.ask(node, message)
+                if reports is None:
+                    self._say(node, r.Followed(session, number))
+                for report in reports or ():
+                    self._say(node, r.Reports(session, (report,)))
+            case r.StopTask(task_id):
+                self.pools.stop_task(task_id)
+            case r.AskProgress(number, task_id):
+                self._say(node, r.ToldProgress(number, self.pools.progress(task_id)))
+            case _:
+                assert_never(message)
+
+    def _run(self, node: str, run: r.RunWork) -> None:
+        if why := self._refusal(run):
+            part = Part(0, len(run.work.bodies), Ended.NOT_STARTED, None, why)
+            self._say(node, r.Reports(run.session, (Report(run.work.number, (part,), 0, 0, 0, 0),)))
+        else:
+            self.pools.submit(self._held.take(node, run))
+
+    def _refusal(self, run: r.RunWork) -> str:
+        if self._clock_ms() >= self._deadline_ms:
+            return "the worker's lease ran out"
+        if not self._held.may_take(run.work):
+            return "it came after another node had asked for it"
+        if run.work.mode is Mode.RUN and self._held.long[run.lane] >= self._rooms.get(run.lane, 0):
+            return "the worker has no free slot"
+        return ""
+
+    def _say(self, node: str, message: r.WorkerSays) -> None:
+        if self._channel is not None:
+            self._channel.send(r.ForNode(node, packed(message)))
+
+    def _reported(self, reports: list[Report]) -> None:
+        for report in reports:
+            for part in report.parts:
+                self.pools.release(report.number, part.at, part.count)
+            for follower, told in self._held.ended(report):
+                self._say(follower.node, r.Reports(follower.session, (told,)))
+
+    def _pool_event(self, event: PoolEvent) -> None:
+        log_event(event, stopping=self._stop.is_set())
+        if not isinstance(event, Printed):
+            asyncio.get_running_loop().call_soon(self._tell_rooms)
+        elif event.line.task and (follower := self._held.follower_of(event.line.fence)) is not None:
+            self._say(follower.node, r.Output(event.line))
+
+    def _present_rooms(self) -> dict[str, int]:
+        has_lease = self._clock_ms() < self._deadline_ms or self._channel is None
+        return self.pools.rooms() if has_lease and not self._stop.is_set() else {}
+
+    def _tell_rooms(self) -> None:
+        if self._channel is not None and (rooms := self._present_rooms()) != self._rooms:
+            self._rooms = rooms
+            self._channel.send(r.RoomsChanged(rooms))

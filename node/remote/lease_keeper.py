@@ -1,0 +1,119 @@
+"""Proposes what the workers of one gateway need of the ledger. All that has gathered shares a proposal, because
+hundreds of workers may come at once, and each renews its lease every few seconds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from attrs import define, field
+from msgspec.structs import replace
+
+from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.pools.evidence import Evidence
+from oncekeeper.node.session.testimony import testimonies
+from oncekeeper.raft.ledger.commands import (
+    Answer,
+    Command,
+    Done,
+    Effects,
+    Enlist,
+    Fact,
+    Keep,
+    Testify,
+    Testimony,
+)
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.worker.remote_messages import Statement
+
+COMMANDS_MAX = 500
+_FACTS = {int(fact): fact for fact in Fact}
+
+
+@define(eq=False, slots=False)
+class LeaseKeeper:
+    """``on_renewed`` gets each lease with the time of its ping, when the ledger has applied the renewal. The lease
+    may have been gone by then."""
+
+    _ledger: Ledger
+    _propose: Callable[[tuple[Command, ...], int], Awaitable[Effects]]
+    _recovered_until: Callable[[], Awaitable[int]]
+    _on_renewed: Callable[[dict[int, int]], None]
+    _round_ms: int
+
+    _pings: dict[int, int] = field(factory=dict, init=False)
+    _asked: list[tuple[Command, asyncio.Future[Answer]]] = field(factory=list, init=False)
+    _has_work: asyncio.Event = field(factory=asyncio.Event, init=False)
+    _is_urgent: asyncio.Event = field(factory=asyncio.Event, init=False)
+
+    def renew(self, lease: int, clock_ms: int, is_urgent: bool) -> None:
+        self._pings[lease] = clock_ms
+        self._has_work.set()
+        if is_urgent:
+            self._is_urgent.set()
+
+    async def ask(self, command: Command) -> Answer:
+        """Raises Unavailable or OutcomeUnknown."""
+        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._asked.append((command, answer))
+        self._has_work.set()
+        self._is_urgent.set()
+        return await answer
+
+    async def testify(self, name: str, statement: Statement) -> None:
+        """Tells the ledger what a worker says of a lease that is closed. Raises as ``ask`` does.
+
+        It proves nothing about claims from before a recovery: the worker may have run and forgotten them."""
+        oldest = await self._recovered_until()
+        runs = self._ledger.suspects_of(name)
+        suspects = [
+            run for run in runs if run.suspect.session == statement.lease and run.suspect.fence > oldest
+        ]
+        if not suspects:
+            return
+        incarnation = suspects[0].suspect.incarnation
+        facts = tuple(
+            Testimony(one.fence, one.ids, _FACTS.get(one.fact, Fact.STARTED)) for one in statement.outcomes
+        )
+        for batch in testimonies(suspects, {incarnation: Evidence(True, facts)}, self._ledger.version):
+            await self.ask(Testify(name, incarnation + 1, batch))
+
+    async def run(self) -> None:
+        while True:
+            await self._has_work.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._round_ms / 1000):
+                    await self._is_urgent.wait()
+            await self._round()
+
+    async def _round(self) -> None:
+        asked, self._asked = self._asked[:COMMANDS_MAX], self._asked[COMMANDS_MAX:]
+        pings, self._pings = self._pings, {}
+        if not self._asked:
+            self._has_work.clear()
+            self._is_urgent.clear()
+        commands = _with_each_code_once([command for command, _ in asked])
+        try:
+            effects = await self._propose((*commands, Keep(tuple(pings))), max(1_000, 2 * self._round_ms))
+        except (Unavailable, OutcomeUnknown) as error:
+            for _, future in asked:
+                if not future.done():
+                    future.set_exception(Unavailable(str(error)))
+            for lease, clock_ms in pings.items():
+                self.renew(lease, self._pings.get(lease, clock_ms), is_urgent=True)
+            return
+        for (_, future), answer in zip(asked, effects.answers, strict=False):
+            if not future.done():
+                future.set_result(answer)
+        if isinstance(effects.answers[-1], Done):
+            self._on_renewed(pings)
+
+
+def _with_each_code_once(commands: list[Command]) -> list[Command]:
+    seen: set[bytes] = set()
+    for at, command in enumerate(commands):
+        if isinstance(command, Enlist):
+            commands[at] = replace(command, handlers=b"") if command.code in seen else command
+            seen.add(command.code)
+    return commands

@@ -1,0 +1,159 @@
+"""Everything that runs this node's tasks: its own pools, and remote workers. The rest of the node asks here which
+handlers there are, and need not know where a Work goes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.pools.events import AtWork, WorkerStartError
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.pools.pulled import PULLED
+from oncekeeper.node.ports import Parts
+from oncekeeper.node.remote.catalog import Catalog
+from oncekeeper.node.remote.gateway import Gateway
+from oncekeeper.node.remote.remote_workers import RemoteWorkers
+from oncekeeper.raft.ledger.commands import Command, Effects
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.worker.messages import HandlerInfo, Mode, Part, Work
+from oncekeeper.worker.output import PrintedLine
+
+VALIDATE_S: Final = 2.0
+
+
+class Runners:
+    """``on_handlers`` is called when ``handlers`` have changed because of remote workers."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        ledger: Ledger,
+        pools: WorkerPools,
+        coordinator: Coordinator,
+        *,
+        propose: Callable[[tuple[Command, ...], int], Awaitable[Effects]],
+        recovered_until: Callable[[], Awaitable[int]],
+        is_ready: Callable[[], bool],
+        feed: Callable[..., None],
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        on_line: Callable[[PrintedLine], None],
+        on_handlers: Callable[[], None],
+    ) -> None:
+        self._config = config = parts.config
+        self._ledger = ledger
+        self._pools = pools
+        self._spawn = spawn
+        self._on_handlers = on_handlers
+        self._catalog = Catalog(ledger)
+        self._merged: tuple[object, object, dict[str, HandlerInfo]] = None, None, {}
+        self._has_begun = self._is_connected = False
+        self.gateway = Gateway(
+            config,
+            ledger,
+            parts.clock.lease_ms,
+            propose=propose,
+            recovered_until=recovered_until,
+            handlers=lambda: self.handlers,
+            is_ready=lambda: self._has_begun and is_ready(),
+            on_load=lambda node, load: self.remote.others_use(node, load),
+        )
+        self.remote: RemoteWorkers = RemoteWorkers(
+            config,
+            ledger,
+            parts.clock.lease_ms,
+            gateway=self.gateway,
+            catalog=self._catalog,
+            peers=parts.roster.http,
+            connect=parts.connect_peer,
+            feed=feed,
+            take_load=coordinator.take_load,
+            on_line=on_line,
+            stats=pools.handler_stats,
+        )
+
+    # --- following the ledger -----------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Call it when this node's ledger has caught up."""
+        self._has_begun = True
+        self._spawn(self.gateway.keeper.run())
+        self.look()
+
+    def look(self, leases: Sequence[int] | None = None) -> None:
+        """Follows the ledger, in which these leases have begun or ended; None: perhaps any."""
+        if not self._has_begun or not self._ledger.codes:
+            return
+        if self._catalog.look():
+            if self._config.coordinate_only:
+                handlers = self._catalog.handlers.items()
+                self._pools.handlers = {name: info for name, info in handlers if info.kind == PULLED}
+            self._on_handlers()
+        if not self._is_connected:  # a cluster that has never had a remote worker needs no relay
+            self._is_connected = True
+            self._spawn(self.remote.routes.run())
+        self.remote.look(leases)
+
+    # --- handlers -----------------------------------------------------------------------------------------------
+
+    @property
+    def handlers(self) -> Mapping[str, HandlerInfo]:
+        """Those of this node's application, and those that only remote workers have declared."""
+        own, remote = self._pools.handlers, self._catalog.handlers
+        if not remote:
+            return own
+        if self._merged[0] is not own or self._merged[1] is not remote:
+            self._merged = own, remote, remote | own
+        return self._merged[2]
+
+    def known(self, slots: Mapping[str, int]) -> m.HandlersKnown:
+        remote = frozenset(self._catalog.handlers.keys() - self._pools.handlers.keys())
+        return m.HandlersKnown(self.handlers, slots, remote)
+
+    def may_come(self, handler: str) -> bool:
+        """Whether a handler that nobody has may come with the next remote worker. Its tasks must wait then: the
+        workers may be scaled to zero, or be the last to get new code."""
+        return bool(self._ledger.codes) and handler not in self.handlers
+
+    # --- work ---------------------------------------------------------------------------------------------------
+
+    def _is_own(self, handler: str) -> bool:
+        return handler in self._pools.handlers or handler not in self._catalog.handlers
+
+    def submit(self, effect: m.Dispatch) -> None:
+        if effect.seat is not None:
+            self.remote.submit(effect.work, effect.seat, effect.is_adopted)
+        elif self._is_own(effect.work.handler) or effect.work.mode is Mode.RUN:
+            self._pools.submit(effect.work)
+        else:
+            self.remote.submit_anywhere(effect.work)
+
+    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+        """As ``Questions.validate``. If only remote workers could tell, and none answers, all bodies count as fit:
+        an autoscaler starts workers only when there are tasks."""
+        if self._config.app and self._is_own(handler):
+            return await self._pools.questions.validate(handler, bodies)
+        info = self.handlers.get(handler)
+        if info is None or not self.remote.able(handler, info.queue):
+            return None
+        try:
+            async with asyncio.timeout(VALIDATE_S):
+                return await self.remote.questions.validate(handler, bodies)
+        except (TimeoutError, WorkerStartError):
+            return None
+
+    async def check(self, work: Work) -> Part:
+        return await (self._pools if self._is_own(work.handler) else self.remote).questions.ask(work)
+
+    def stop_task(self, task_id: TaskId) -> None:
+        self._pools.stop_task(task_id)
+        self.remote.stop_task(task_id)
+
+    def at_work(self) -> AtWork:
+        own = self._pools.at_work()
+        return replace(own, handlers=own.handlers.union(sent.work.handler for _, sent in self.remote.sent))
