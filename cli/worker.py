@@ -41,7 +41,7 @@ def worker(
     """Run tasks for a cluster, without being one of its nodes.
 
     It finds the nodes by ONCEKEEPER_CLUSTER, ONCEKEEPER_TOKEN and ONCEKEEPER_CA, which `oncekeeper cluster env
-    --role worker` prints. SIGTERM lets running tasks finish; a second signal kills them.
+    --role worker` prints. SIGTERM lets running tasks finish; a second Ctrl-C kills them.
     """
     from importlib.metadata import version
 

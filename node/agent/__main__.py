@@ -85,8 +85,8 @@ async def run(options: WorkerOptions, folder: Path) -> None:
     set_up_logging(host, as_json=options.logs_json)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(end_at_once)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, agent.stop)
+    loop.add_signal_handler(signal.SIGTERM, agent.stop)  # some platforms send it more than once
+    loop.add_signal_handler(signal.SIGINT, agent.interrupt)
     await agent.run()
 
 

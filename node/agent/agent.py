@@ -90,11 +90,15 @@ class Agent:
     # --- start and stop -----------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Lets the running tasks finish, and makes ``run`` end. A second call kills them."""
-        if self._stop.is_set():
-            self.pools.kill_all()
+        """Lets the running tasks finish, and makes ``run`` end."""
         self._stop.set()
         self._tell_rooms()
+
+    def interrupt(self) -> None:
+        """As ``stop``, but kills the tasks if the worker is stopping already."""
+        if self._stop.is_set():
+            self.pools.kill_all()
+        self.stop()
 
     async def run(self) -> None:
         """Raises WorkerStartError or NotWelcome."""
@@ -349,6 +353,8 @@ class Agent:
     def _refusal(self, run: r.RunWork) -> str:
         if self._clock_ms() >= self._deadline_ms:
             return "the worker's lease ran out"
+        if self._stop.is_set():
+            return "the worker stops"
         if not self._held.may_take(run.work):
             return "it came after another node had asked for it"
         if run.work.mode is Mode.RUN and self._held.long[run.lane] >= self._rooms.get(run.lane, 0):
