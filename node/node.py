@@ -186,7 +186,7 @@ class Node:
             feed=self._feed,
             spawn=self._spawn,
             on_line=lambda line: self.outputs.add(line, self.clock.wall_ms()),
-            on_handlers=self._handlers_changed,
+            on_handlers=lambda: self._handlers_changed(declares=self._has_newest_code),
         )
         self._performer = Performer(
             self.coordinator,
@@ -284,6 +284,12 @@ class Node:
     def _expects(self, handler: str) -> bool:
         return self.deployer is not None and self.deployer.expects(handler)
 
+    @property
+    def _has_newest_code(self) -> bool:
+        """Whether this node's handlers may decide which schedules there are."""
+        is_behind = self.deployer is not None and self.deployer.is_behind
+        return self.config.coordinate_only or (bool(self.config.app) and not is_behind)
+
     # --- starting and stopping ------------------------------------------------------------------------------
 
     def stop(self) -> None:
@@ -360,7 +366,7 @@ class Node:
         await self.jobs.versions.raise_new_ledger()
         await self._be_admitted()
         self.runners.begin()
-        if self.config.app and not (self.deployer is not None and self.deployer.is_behind):
+        if self.config.app and self._has_newest_code:
             self.jobs.schedules.declare(self.runners.handlers)
         self.jobs.start()
         self._spawn(self._committer.run())
@@ -544,11 +550,11 @@ class Node:
         if isinstance(event, RoomChanged):
             self._feed(self.runners.known({event.lane: event.slots}))
         if isinstance(event, HandlersChanged):
-            self._handlers_changed()
+            self._handlers_changed(declares=True)
 
-    def _handlers_changed(self) -> None:
+    def _handlers_changed(self, declares: bool) -> None:
         self._feed(self.runners.known({}))
-        if self.config.app or self.config.coordinate_only:
+        if declares:
             self.jobs.schedules.declare(self.runners.handlers)
         for name in self.runners.handlers:
             self.notes.pop(waits_note(name), None)

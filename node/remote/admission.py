@@ -110,11 +110,17 @@ def _within(
     allowed: frozenset[str], handlers: Mapping[str, HandlerInfo], known: Mapping[str, HandlerInfo]
 ) -> list[HandlerInfo]:
     """Returns what a token for some queues may declare. It must not change how the tasks of other queues are
-    retried, limited, scheduled, or treated when they are in doubt."""
+    retried, limited, scheduled, or treated when they are in doubt.
+
+    The handlers of other queues stay, because their tasks may be submitted to an allowed one. But they count only
+    if nobody else declares them (node/remote/catalog.py)."""
     if not allowed:
         return list(handlers.values())
-    return [
-        replace(info, queues=tuple(limit for limit in info.queues if limit.name in allowed))
-        for name, info in handlers.items()
-        if info.queue in allowed and known.get(name, info).queue in allowed
-    ]
+    found = []
+    for name, info in handlers.items():
+        queue = known[name].queue if name in known and known[name].queue not in allowed else info.queue
+        limits = tuple(limit for limit in info.queues if limit.name in allowed)
+        found.append(
+            replace(info, queue=queue, queues=limits, schedule=info.schedule if queue in allowed else "")
+        )
+    return found

@@ -21,24 +21,34 @@ def encode_code(handlers: Iterable[HandlerInfo], scope: tuple[str, ...]) -> tupl
 
 
 class Catalog:
-    def __init__(self, ledger: LedgerReads) -> None:
+    """``keeps_unused``: whether a code counts after its workers have gone. A node with an application of its own
+    must not keep it: a handler or a schedule that was removed from that application would stay for ever."""
+
+    def __init__(self, ledger: LedgerReads, keeps_unused: bool) -> None:
         self._ledger = ledger
+        self._keeps_unused = keeps_unused
         self._codes: dict[bytes, tuple[HandlerInfo, ...]] = {}  # the oldest first
         self._takes: dict[bytes, dict[str, str]] = {}
         self.handlers: dict[str, HandlerInfo] = {}
-        """Those of all codes. Of two with the same name, that of the newer code counts."""
+        """Those of all codes. Of two with the same name, that of the newer code counts, unless its token
+        is not for the handler's queue."""
 
     def look(self) -> bool:
         """Follows the ledger. Returns whether the codes have changed."""
         codes = self._ledger.codes
-        digests = sorted(codes, key=lambda digest: codes[digest].rank)
+        counting = (
+            codes.keys() if self._keeps_unused else {lease.code for lease in self._ledger.leases.values()}
+        )
+        digests = sorted(counting, key=lambda digest: codes[digest].rank)
         if digests == list(self._codes):
             return False
         self._codes = {
             each: self._codes.get(each) or decode_handlers(codes[each].handlers) for each in digests
         }
         self._takes = {each: {info.name: info.takes for info in infos} for each, infos in self._codes.items()}
-        self.handlers = {info.name: info for infos in self._codes.values() for info in infos}
+        declared = [(info, codes[each].scope) for each, infos in self._codes.items() for info in infos]
+        declared.sort(key=lambda pair: not pair[1] or pair[0].queue in pair[1])
+        self.handlers = {info.name: info for info, _ in declared}
         return True
 
     def takes(self, code: bytes) -> Mapping[str, str] | None:

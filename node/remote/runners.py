@@ -50,7 +50,7 @@ class Runners:
         self._pools = pools
         self._spawn = spawn
         self._on_handlers = on_handlers
-        self._catalog = Catalog(ledger)
+        self._catalog = Catalog(ledger, keeps_unused=not config.app)
         self._merged: tuple[object, object, dict[str, HandlerInfo]] = None, None, {}
         self._has_begun = self._is_connected = False
         self.gateway = Gateway(
