@@ -48,6 +48,7 @@ nav:
   - Operate:
       - operate/cluster.md
       - operate/services.md
+      - operate/remote-workers.md
       - operate/postgresql.md
       - operate/kafka.md
       - operate/sizing.md

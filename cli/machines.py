@@ -14,6 +14,7 @@ from oncekeeper.cli.options import (
     AppDirOption,
     AppOption,
     ClusterOption,
+    CoordinateOnlyOption,
     DirOption,
     HistoryOption,
     JsonOption,
@@ -55,6 +56,7 @@ def init(
     ],
     app: AppOption = None,
     app_dir: AppDirOption = None,
+    coordinate_only: CoordinateOnlyOption = False,
     log: LogOption = None,
     partitions: PartitionsOption = None,
     kafka_properties: KafkaPropertiesOption = None,
@@ -78,7 +80,7 @@ def init(
     if not is_this_machine(hosts[0]):
         raise BadUsage(f"hosts: {hosts[0]} must be an address of this machine, because it comes first")
     given = log_settings(log, partitions, kafka_properties)
-    cluster = prepare(directory, hosts=hosts, app=app, app_dir=app_dir, log=given, history=history, keys=keys)
+    cluster = prepare(directory, hosts=hosts, app=app, app_dir=app_dir, coordinate_only=coordinate_only, log=given, history=history, keys=keys)
     if start:
         start_detached(cluster, is_enough=has_started)
     if others := never_joined(cluster):
@@ -125,6 +127,7 @@ def files(
         Argument(help="The address of each container. The part before the first dot is the node's name."),
     ],
     app: AppOption = None,
+    coordinate_only: CoordinateOnlyOption = False,
     log: LogOption = None,
     partitions: PartitionsOption = None,
     kafka_properties: KafkaPropertiesOption = None,
@@ -144,11 +147,13 @@ def files(
     """Write the files of a cluster whose nodes run in containers; start nothing."""
     from oncekeeper.node.cluster.containers import write_files
 
-    if not app:
-        raise BadUsage("app is missing: say --app MODULE:APP")
+    if not app and not coordinate_only:
+        raise BadUsage("app is missing: say --app MODULE:APP, or --coordinate-only")
     _refuse_hosts(hosts, log or "embedded")
     given = log_settings(log, partitions, kafka_properties, encryption_keys=keys and check_keys(keys))
-    cluster = write_files(directory_of(dir), hosts, app, given, service or ())
+    if coordinate_only:
+        given = {**given, "coordinate_only": True}
+    cluster = write_files(directory_of(dir), hosts, app or "", given, service or ())
     text = f"{cluster.dir} has the files of {', '.join(cluster.peers)}. Keep ca.key out of the containers."
     tell({"dir": str(cluster.dir), "nodes": list(cluster.peers)}, json, text)
 

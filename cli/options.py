@@ -46,6 +46,9 @@ DirOption = Annotated[
     ),
 ]
 AppOption = Annotated[str | None, Option("--app", help="MODULE:APP whose handlers run.")]
+CoordinateOnlyOption = Annotated[
+    bool, Option("--coordinate-only", help="Run no application: `oncekeeper worker` runs all tasks.")
+]
 AppDirOption = Annotated[
     Path | None, Option("--app-dir", help="Where MODULE is; by default the current directory.")
 ]

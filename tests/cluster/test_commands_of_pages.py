@@ -19,6 +19,10 @@ import pytest
 import yaml
 
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.connection.discovery import find_cluster, role_token
+from oncekeeper.node.cluster.certs import hosts_of
+from oncekeeper.node.cluster.files import CertFiles
+from tests.support.pods import SERVICES, variables_in
 from tests.support.docs import DOCS, examples
 from tests.support.hosts import Hosts
 from tests.support.procedures import commands_of
@@ -251,6 +255,38 @@ def test_certificates_and_the_files_for_kubernetes_are_made(terminal: Terminal) 
     said = terminal.run("\n".join(commands_of(files + secret)))
     (authority,) = re.findall(r"--from-file=(\S+) --from-literal=token=\S+", said)
     assert (terminal.folder / "deploy/kubernetes" / authority).exists()
+
+
+def test_a_remote_worker_runs_the_tasks_of_nodes_without_an_application(terminal: Terminal) -> None:
+    *before, worker = commands_of(examples("operate/remote-workers.md", "console")[0])
+    terminal.run("\n".join(before))
+    terminal.start(worker)
+    eventually("the nodes know its handlers", lambda: terminal.ask("handlers")["handlers"])
+    terminal.each_letter_was_sent_once()
+
+
+def test_the_files_of_remote_workers_are_made_for_kubernetes_and_compose(terminal: Terminal) -> None:
+    _, new, existing, compose = map(commands_of, examples("operate/remote-workers.md", "console"))
+    shutil.copytree(ROOT / "deploy", terminal.folder / "deploy")
+    files = terminal.folder / "deploy/kubernetes/cluster"
+
+    def is_prepared() -> bool:
+        names = hosts_of(CertFiles(files), "oncekeeper-2")
+        made = [variables_in(files / f"{role}.env")["ONCEKEEPER_TOKEN"] for role in ("worker", "metrics")]
+        right = [role_token(find_cluster(files).token, role) for role in ("worker", "metrics")]
+        return set(SERVICES) <= set(names) and made == right
+
+    terminal.run("\n".join(new))
+    assert is_prepared()
+    shutil.rmtree(files)
+    terminal.run("\n".join(commands_of(examples("operate/services.md", "console")[-3]) + existing))
+    assert is_prepared()
+
+    terminal.profile += f'docker() {{ [ "$2" != exec ] || ONCEKEEPER_CLUSTER={files} "${{@:5}}"; }}\n'
+    terminal.run("\n".join(compose))
+    service = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text())["services"]["worker"]
+    written = terminal.folder / "deploy/docker" / service["env_file"][0]["path"]
+    assert variables_in(written) == variables_in(files / "worker.env")
 
 
 def test_each_key_goes_to_one_of_several_clusters(terminal: Terminal) -> None:

@@ -48,6 +48,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "operate/new-code.md": {ONE_MACHINE: 4},
     "operate/postgresql.md": {POSTGRES: 1},
     "operate/releases.md": {POSTGRES: 1},
+    "operate/remote-workers.md": {COMMANDS: 4},
     "operate/security.md": {COMMANDS: 2, PROCEDURES: 2},
     "operate/services.md": {PROCEDURES: 1, COMMANDS: 2, COMPARED: 4, "contract/test_deploy.py": 2},
     "operate/sizing.md": {COMMANDS: 1, COMPARED: 1},

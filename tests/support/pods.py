@@ -51,7 +51,7 @@ class Pods:
     """What needs a container is replaced: the paths of the volumes, and the pods' own addresses."""
 
     def __init__(
-        self, folder: Path, app: str, log: str, session_ms: int = SESSION_MS, **settings: str
+        self, folder: Path, app: str, log: str, session_ms: int = SESSION_MS, **settings: object
     ) -> None:
         """``folder`` holds the application, as the image does."""
         self.folder = folder
@@ -93,6 +93,23 @@ class Pods:
         for name in names:
             with (self.folder / f"{name}.log").open("ab") as out:
                 self._processes[name] = subprocess.Popen(command, stdout=out, stderr=out, env=self._env(name))
+
+    def start_worker(self, name: str, node: str) -> None:
+        """Starts a pod of the Deployment. ``node``: the pod to which the Service leads it."""
+        (container,) = worker_pod()["containers"]
+        secret = variables_in(self.files / "worker.env")
+        env = {
+            each["name"]: each.get("value") or secret[each["valueFrom"]["secretKeyRef"]["key"]]
+            for each in container["env"]
+        }
+        (self.folder / name).mkdir()
+        env |= {"ONCEKEEPER_CLUSTER": f"https://{self.addresses[node]}", "TMPDIR": str(self.folder / name)}
+        program, *arguments = container["args"]
+        command = [Path(sys.executable).with_name(program), *arguments]
+        with (self.folder / f"{name}.log").open("ab") as out:
+            self._processes[name] = subprocess.Popen(
+                command, stdout=out, stderr=out, cwd=self.folder, env=child_environment() | env
+            )
 
     def exec(self, name: str, *arguments: str) -> tuple[int, str]:
         """Runs `oncekeeper` as `kubectl exec` does. Returns its exit code and what it said."""
