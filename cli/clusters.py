@@ -17,6 +17,7 @@ from oncekeeper.cli.machines import files, init, invite, log_settings
 from oncekeeper.cli.options import (
     AppDirOption,
     AppOption,
+    CoordinateOnlyOption,
     DirOption,
     HistoryOption,
     JsonOption,
@@ -27,7 +28,7 @@ from oncekeeper.cli.options import (
     seconds,
 )
 from oncekeeper.cli.output import DONE, FAILED, BadUsage, CliError, note, print_json, print_table, tell
-from oncekeeper.cli.preparing import app_named, prepare
+from oncekeeper.cli.preparing import app_named, prepare, refuse_app_of_coordinator
 from oncekeeper.cli.starting import (
     POLL_S,
     bring_down,
@@ -74,9 +75,7 @@ def up(
     nodes: Annotated[int | None, Option(help="How many nodes; by default 3 in a new directory.")] = None,
     app: AppOption = None,
     app_dir: AppDirOption = None,
-    coordinate_only: Annotated[
-        bool, Option("--coordinate-only", help="Run no application: `oncekeeper worker` runs all tasks.")
-    ] = False,
+    coordinate_only: CoordinateOnlyOption = False,
     log: LogOption = None,
     partitions: PartitionsOption = None,
     kafka_properties: KafkaPropertiesOption = None,
@@ -101,9 +100,8 @@ def up(
         console = sys.stdout.isatty() and not json
     if target and app and target != app:
         raise BadUsage(f"{target} and --app {app} name two applications")
+    refuse_app_of_coordinator(target or app, coordinate_only)
     if named := target or app:
-        if coordinate_only:
-            raise BadUsage(f"--coordinate-only contradicts the application {named}: such nodes run none")
         app, app_dir = app_named(named, app_dir)
     directory = directory_of(dir if app or coordinate_only else named_or_above(dir))
     # Check this before anything is changed, because a running cluster must not get another application.

@@ -25,7 +25,13 @@ from oncekeeper.cli.options import (
     seconds,
 )
 from oncekeeper.cli.output import DONE, BadUsage, CliError, note, print_json, tell
-from oncekeeper.cli.preparing import as_named, check_application, check_keys, prepare
+from oncekeeper.cli.preparing import (
+    as_named,
+    check_application,
+    check_keys,
+    prepare,
+    refuse_app_of_coordinator,
+)
 from oncekeeper.cli.starting import has_started, print_up, report_running, start_detached
 from oncekeeper.node.__main__ import run
 from oncekeeper.node.cluster.addresses import Address
@@ -71,6 +77,7 @@ def init(
     """Make a cluster over several machines, and wait until they have joined."""
     from oncekeeper.node.cluster.joining import never_joined
 
+    refuse_app_of_coordinator(app, coordinate_only)
     directory = directory_of(dir)
     if exists(directory):
         raise BadUsage(
@@ -80,7 +87,16 @@ def init(
     if not is_this_machine(hosts[0]):
         raise BadUsage(f"hosts: {hosts[0]} must be an address of this machine, because it comes first")
     given = log_settings(log, partitions, kafka_properties)
-    cluster = prepare(directory, hosts=hosts, app=app, app_dir=app_dir, coordinate_only=coordinate_only, log=given, history=history, keys=keys)
+    cluster = prepare(
+        directory,
+        hosts=hosts,
+        app=app,
+        app_dir=app_dir,
+        coordinate_only=coordinate_only,
+        log=given,
+        history=history,
+        keys=keys,
+    )
     if start:
         start_detached(cluster, is_enough=has_started)
     if others := never_joined(cluster):
@@ -147,6 +163,7 @@ def files(
     """Write the files of a cluster whose nodes run in containers; start nothing."""
     from oncekeeper.node.cluster.containers import write_files
 
+    refuse_app_of_coordinator(app, coordinate_only)
     if not app and not coordinate_only:
         raise BadUsage("app is missing: say --app MODULE:APP, or --coordinate-only")
     _refuse_hosts(hosts, log or "embedded")

@@ -81,6 +81,11 @@ def app_named(typed: str, app_dir: Path | None) -> tuple[str, Path | None]:
     return f"{module}:{name or 'app'}", app_dir
 
 
+def refuse_app_of_coordinator(app: str | None, coordinate_only: bool) -> None:
+    if app and coordinate_only:
+        raise BadUsage(f"--coordinate-only contradicts the application {app}: such nodes run none")
+
+
 def check_application(app: str, app_dir: Path) -> list[str]:
     """Imports the application in a process of its own. Returns the files below ``app_dir`` that this has loaded.
     Raises CliError if it fails, before anything is started."""

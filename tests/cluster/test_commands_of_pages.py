@@ -22,9 +22,9 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import find_cluster, role_token
 from oncekeeper.node.cluster.certs import hosts_of
 from oncekeeper.node.cluster.files import CertFiles
-from tests.support.pods import SERVICES, variables_in
 from tests.support.docs import DOCS, examples
 from tests.support.hosts import Hosts
+from tests.support.pods import SERVICES, variables_in
 from tests.support.procedures import commands_of
 from tests.support.terminal import ON_HOSTS, Terminal
 

@@ -142,19 +142,25 @@ def test_workers_are_scaled_by_the_backlog_from_zero_and_finish_their_tasks_befo
     with Pods(tmp_path, "", log_url(server.port), 20_000, coordinate_only=True) as pods:
 
         def await_backlog(count: int) -> None:
-            eventually(f"the backlog is {count}", lambda: {pods.backlog(name) for name in pods.names} == {count})
+            eventually(
+                f"the backlog is {count}", lambda: {pods.backlog(name) for name in pods.names} == {count}
+            )
 
         pods.start(*pods.names)
         eventually("all pods are ready", lambda: all(pods.probe(name, "readiness") for name in pods.names))
         await_backlog(0)
         pods.start_worker("worker-1", pods.names[0])
-        eventually("the nodes know its handlers", lambda: "letters.ring" in pods.exec(pods.names[1], "handlers")[1])
+        eventually(
+            "the nodes know its handlers", lambda: "letters.ring" in pods.exec(pods.names[1], "handlers")[1]
+        )
         with Client(pods.files) as client:
             task = client.submit("letters.ring", {"folder": str(tmp_path)})
             eventually("the task runs", (tmp_path / "ringing").exists)
             await_backlog(1)
             pods.terminate("worker-1")
-            eventually("it drains", lambda: "DRAINS" in pods.output("worker-1"))
+            eventually("it drains", lambda: "running tasks may finish" in pods.output("worker-1"))
+            pods.terminate("worker-1")  # a second SIGTERM changes nothing
+            await_backlog(1)
             (tmp_path / "answered").touch()
             assert (pods.exit_code("worker-1"), task.result(timeout=60)) == (0, None)
         await_backlog(0)
