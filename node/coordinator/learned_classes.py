@@ -1,6 +1,6 @@
 """How the tasks of a handler are classed, learned from how long they run and compute (pure).
 
-**Short or long.** Long tasks never get the last slots of a pool (lanes.py), so short ones need not wait for them. A
+**Short or long.** Long tasks never get the last slots of a pool (lane.py), so short ones need not wait for them. A
 handler is *long* if its last tasks took more than LONG_US on average, and *short* if they took less than SHORT_US.
 A handler that was declared ``length="long"`` is long, whatever is measured. One that nobody has measured yet counts
 as long, but may try one of the last slots.

@@ -32,7 +32,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """Limits of a node's work. A full queue pauses the step before it: too many ready tasks pause reading."""
 
     node: str
-    horizon_ms: int = 50  # how far ahead to claim (node/coordinator/lanes.py)
+    horizon_ms: int = 50  # how far ahead to claim (node/coordinator/lane.py)
     rerun_horizon_ms: int = 200  # the same for on_doubt="rerun": suspects of those handlers need no check
     claim_max: int = 32_768  # tasks of one kind claimed and not ended
     work_ms: int = 20  # running time of one Work

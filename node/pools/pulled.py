@@ -338,7 +338,7 @@ class PulledTasks:
 
     def _set_room(self, handler: str, room: int) -> None:
         self._room[handler] = room
-        # These tasks count as long, and a tenth of the slots is kept for short ones (node/coordinator/lanes.py).
+        # These tasks count as long, and a tenth of the slots is kept for short ones (node/coordinator/lane.py).
         self._on_event(RoomChanged(room + room // 9 + 1, pulled_lane(handler)))
 
 

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from oncekeeper.chaos.simulation.mutants.plant import altered
-from oncekeeper.node.coordinator.lanes import Lane, Lanes
+from oncekeeper.node.coordinator.lane import Lane
+from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.worker.messages import COMPUTING
 from tests.support.coordinated import World, handler, run_schedule, settle_all
 

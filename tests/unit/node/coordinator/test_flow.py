@@ -13,7 +13,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.fair_queues import PRIORITY_MS, FairQueues
 from oncekeeper.node.coordinator.fleet import Fleet
 from oncekeeper.node.coordinator.in_flight import Working
-from oncekeeper.node.coordinator.lanes import Lane, Lanes
+from oncekeeper.node.coordinator.lane import Lane
+from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.learned_classes import (
     AGAIN_MS,
     LONG,
