@@ -341,7 +341,7 @@ class NodeApi(LedgerAndLog, Protocol):
         ...
 
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
-        """Like ``with_log``, in the thread that writes."""
+        """Like ``with_log``, in the thread that writes. Raises Unavailable while this node has no lease."""
         ...
 
     def wake(self, partitions: Collection[int]) -> None:

@@ -151,9 +151,14 @@ class LocalNodeApi:
         return await self._node.log.look(work)
 
     async def write_log(self, work: Callable[[TaskLog], T]) -> T:
-        if self._node.fitness.is_log_silent:  # the caller can ask another node
+        node = self._node
+        # This process may have been suspended while the request waited in its socket. By now the worker may be
+        # dead, and another attempt of its task may have stored other tasks or another result.
+        if not node.session.lease.left_ms(node.clock.lease_ms()):
+            raise Unavailable("this node has no lease at the moment: ask another one")
+        if node.fitness.is_log_silent:  # the caller can ask another node
             raise LogUnusable("it does not answer")
-        return await self._node.log.run(work)
+        return await node.log.run(work)
 
     def wake(self, partitions: Collection[int]) -> None:
         if partitions:

@@ -48,7 +48,7 @@ class Handle(Generic[R_co]):
 
     ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before. None if that is
     not known: for tasks of ``submit_many``, for tasks that were submitted elsewhere, for keys on a Kafka log,
-    and for a key that was stored again because the shared writer gave no answer.
+    and for a key that was stored again because the shared writer or a node gave no answer.
     """
 
     __slots__ = ("_client", "_signature", "task_id", "was_new")

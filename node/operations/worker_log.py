@@ -52,6 +52,7 @@ from oncekeeper.message.envelope import (
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
+from oncekeeper.node.operations.running_celery_tasks import is_running
 from oncekeeper.node.operations.shared_calls import SharedCalls
 from oncekeeper.node.operations.submit import first_that_is
 from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
@@ -118,6 +119,8 @@ class LogForWorkers:
             case calls.FindHandlers():
                 found = await node.with_log(partial(handlers_of, call.ids))
                 return LogAnswer(handlers=tuple(found.items()))
+            case calls.FindRunning():
+                return LogAnswer(is_running=await is_running(node, call.celery_id))
             case calls.DescribeLog():
                 has_marks = await node.with_log(lambda log: isinstance(log, OnceLog))
                 return LogAnswer(node.identity.cluster_id, has_marks)

@@ -13,9 +13,10 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import KeyConflict
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.operations.delayed_tasks import places_of
 from oncekeeper.node.operations.lookup import message_of
+from oncekeeper.raft.ledger.ledger import Ledger
 
 OTHER_TASK = "nothing was stored, because a key belongs to a task that asks for something else"
 """Stands in place of a conflict's text, which quotes the body of that task."""
@@ -23,12 +24,28 @@ OTHER_TASK = "nothing was stored, because a key belongs to a task that asks for 
 
 async def check_own(node: NodeApi, queues: frozenset[str], task_ids: Collection[TaskId]) -> None:
     """Raises ApiError 403 unless all these tasks are in ``queues``. Empty ``queues`` allow every task."""
-    if not queues or not task_ids:
+    if not queues or not (unsure := _not_leased(node.ledger, queues, task_ids)):
         return
-    foreign = await node.with_log(partial(_first_foreign, queues, task_ids))
+    if any(node.ledger.describe(task_id).state in ("new", "unallocated", "waiting") for task_id in unsure):
+        await fresh(node)  # the worker may have got the task before this replica has applied the claim
+        if not (unsure := _not_leased(node.ledger, queues, unsure)):
+            return
+    foreign = await node.with_log(partial(_first_foreign, queues, unsure))
     if foreign is not None:
         text = f"this token is only for the queues {', '.join(sorted(queues))}, and they have no task"
         raise ApiError(403, f"{text} {id_text(foreign)}", "id")
+
+
+def _not_leased(ledger: Ledger, queues: frozenset[str], task_ids: Collection[TaskId]) -> list[TaskId]:
+    """Leaves out the tasks that are claimed for a worker which takes only tasks of ``queues``. That saves the look
+    into the log for nearly all tasks."""
+    leases = ledger.leases
+    return [
+        task_id
+        for task_id in task_ids
+        if (lease := leases.get(ledger.describe(task_id).session)) is None
+        or not (lease.queues and queues.issuperset(lease.queues))
+    ]
 
 
 def _first_foreign(queues: frozenset[str], task_ids: Collection[TaskId], log: TaskLog) -> TaskId | None:

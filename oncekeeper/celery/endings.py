@@ -4,7 +4,7 @@ ever.
 a task in doubt is ruled executed    SUCCESS, and its canvas goes on
 a person cancels a task              REVOKED
 the cluster gives a task up          FAILURE, and its errbacks run
-a task is revoked                    REVOKED at once, also if it is due much later (not on remote workers)
+a task is revoked                    REVOKED at once, also if it is due much later
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from celery import states
 from celery.exceptions import NotRegistered, WorkerLostError
 
-from oncekeeper import App, ClusterUnreachable, Letter, Refused, Retry, Task, current_task
+from oncekeeper import App, ClusterUnreachable, Letter, Retry, Task, current_task
 from oncekeeper.celery import revokes
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
@@ -47,19 +47,21 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
     def celery_id_of(task_id: str) -> object:
         return (app.handle(task_id).info().arguments or {}).get("id")
 
+    def is_running(celery_id: str) -> bool:
+        if app.client.cluster.own is not None:  # a remote worker may not list tasks
+            asked = {"call": "running", "celery_id": celery_id}
+            return bool(app.client.request("POST", "/v1/log", json=asked).get("is_running"))
+        running = (row["id"] for row in app.client.tasks("running") if row["queue"] != OWN_QUEUE)
+        with suppress(ClusterUnreachable):  # a node is down, so nothing runs there
+            return celery_id in map(celery_id_of, running)
+        return False
+
     @own(revokes.HANDLER)
     def revoke(id: str, kind: str) -> None:
         if kind != revokes.REVOKE or not worker.has_results:
             return
-        running = (row["id"] for row in app.client.tasks("running") if row["queue"] != OWN_QUEUE)
-        try:
-            with suppress(ClusterUnreachable):  # a node is down, so nothing runs there
-                if id in map(celery_id_of, running):
-                    return  # its own worker records how it ends
-        except Refused as error:
-            if error.status != 403:
-                raise
-            return  # a remote worker may not list tasks; the task becomes REVOKED when its turn comes
+        if is_running(id):
+            return  # its own worker records how it ends
         if worker.app.backend.get_state(id) in _NOT_STARTED:
             worker.app.backend.mark_as_revoked(id, "revoked")
 

@@ -94,8 +94,22 @@ class FindHandlers(_Call, tag="handlers"):
     ids: Annotated[list[CheckedId], Meta(max_length=ASKED_MAX)]
 
 
+class FindRunning(_Call, tag="running"):
+    """Asks whether the task of Celery with this id runs. The answer has `is_running`."""
+
+    celery_id: str
+
+
 LogCall = (
-    DescribeLog | AppendTasks | AppendOnce | CheckTasks | KeepResults | ReadResults | ReadNotes | FindHandlers
+    DescribeLog
+    | AppendTasks
+    | AppendOnce
+    | CheckTasks
+    | KeepResults
+    | ReadResults
+    | ReadNotes
+    | FindHandlers
+    | FindRunning
 )
 
 
@@ -106,4 +120,5 @@ class LogAnswer(msgspec.Struct, omit_defaults=True):
     is_stored: bool = False
     results: tuple[tuple[CheckedId, str, bytes], ...] = ()
     read: int = 0
+    is_running: bool = False
     handlers: tuple[tuple[CheckedId, str], ...] = ()

@@ -29,7 +29,7 @@ from oncekeeper.message.envelope import TaskBatch, encode_batch, encode_task
 from oncekeeper.node.http.requests import HEALTH
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.operations import worker_log
-from oncekeeper.raft.ledger.commands import AllocateIds, Result
+from oncekeeper.raft.ledger.commands import AllocateIds, Claim, Enlist, RaiseVersion, Result
 from oncekeeper.sql.mark_table import cluster_of_marks
 from oncekeeper.storing import remote_log
 from oncekeeper.submits.owned_records import erase_notes, mark_of, note_of, noted
@@ -338,6 +338,39 @@ def test_a_token_writes_only_the_records_of_its_own_queues(served: LogNode) -> N
             act()
     assert served.log.kept_results(Ids(((1, 9),), (forged.id,))) == []
     assert [act() for act in (*acts(1), *acts(5))] == [None, None, [tasks(9, queue="pay")], []] * 2
+
+
+def lease_tasks(node: LogNode, queues_of: dict[int, tuple[str, ...]]) -> None:
+    """Claims each task for a worker of its own, which takes these queues."""
+    for version in range(2, 7):
+        node.apply(RaiseVersion(version, ()))
+    session = node.join()
+    for task_id, queues in queues_of.items():
+        (lease,) = node.apply(Enlist(f"w{task_id}", 1, 15_000, 0, queues, b"c" * 16, b"[]"))
+        node.apply(Claim(session, one(task_id), lease=lease.session))
+        assert node.ledger.describe(task_id).session == lease.session
+
+
+def test_a_lease_for_the_tokens_queues_saves_the_look_into_the_log(served: LogNode) -> None:
+    lease_tasks(served, {1: ("mail",), 2: (), 3: ("mail", "pay")})  # the log has none of them
+    log = log_of(served.client(queues=["mail", "video"]))
+    log.keep_results([TaskResult(1, "f", b"1")])
+    for task_id in (2, 3):
+        with pytest.raises(Refused, match="only for the queues mail, video"):
+            log.keep_results([TaskResult(task_id, "f", b"1")])
+    assert served.log.kept_results(Ids(((1, 3),))) == [TaskResult(1, "f", b"1")]
+
+
+def test_a_revoke_learns_whether_celerys_task_runs(served: LogNode) -> None:
+    handlers = ["celery.mail", "celery.mail", "celery.oncekeeper:revoke", "shop.charge"]
+    for at, name in enumerate(handlers, 1):
+        served.log.append([TaskBatch(handler=name, ids=one(at), bodies=(b'{"id":"%d"}' % at,))])
+    lease_tasks(served, {1: (), 3: (), 4: ()})
+    client = served.client(queues=["mail"])
+    answers = [
+        client.request("POST", "/v1/log", json={"call": "running", "celery_id": each}) for each in "1234"
+    ]
+    assert answers == [{"is_running": True}, {}, {}, {}]
 
 
 def test_a_token_reads_results_but_no_bodies_of_other_queues(served: LogNode) -> None:
