@@ -27,7 +27,6 @@ from tests.support.procedures import procedure
 pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).resolve().parents[2]
-HOSTS = ("127.0.26.1", "127.0.26.2", "127.0.26.3")
 APP = """
 import time
 from pathlib import Path
@@ -79,19 +78,12 @@ def machines(tmp_path: Path) -> Iterator[list[Path]]:
         folder.mkdir()
     with running_postgres() as port, ThreadPoolExecutor() as pool:
         log = f"postgresql://postgres@127.0.0.1:{port}/postgres"
-        init = (
-            "--app",
-            "stamps:app",
-            "--app-dir",
-            "..",
-            "--log",
-            log,
-            "--port",
-            str(free_ports(1)[0]),
-            "--json",
-        )
+        (own,) = free_ports(1)
+        # Nodes on machines of their own have fixed ports. So tests that run at the same time need different hosts.
+        hosts = [f"127.{own // 256}.{own % 256}.{number}" for number in (1, 2, 3)]
+        init = ("--app", "stamps:app", "--app-dir", "..", "--log", log, "--port", str(own), "--json")
         with subprocess.Popen(
-            command("cluster", "init", *HOSTS, *init),
+            command("cluster", "init", *hosts, *init),
             cwd=folders[0],
             env=child_environment(),
             stdout=subprocess.PIPE,
@@ -101,6 +93,7 @@ def machines(tmp_path: Path) -> Iterator[list[Path]]:
                 while not text.rstrip().endswith(b"}") or text.count(b"{") != text.count(b"}"):
                     text += next(inviting.stdout)
                 told = json.loads(text)
+                assert "tokens" in told, told
                 joins = [
                     f"oncekeeper node join {told['url']} --token {each} --app-dir .."
                     for each in told["tokens"].values()
