@@ -15,6 +15,7 @@ from oncekeeper.cli.output import BAD_USAGE, DONE, CliError, note, print_json, p
 TASKS_MIN, TASKS_MAX = 100, 10_000_000
 SECONDS_MIN, SECONDS_MAX = 0.1, 600
 ROUNDS_MAX = 100
+WORKERS_MAX = 2_000
 
 
 def bench(
@@ -47,6 +48,21 @@ def bench(
     ] = None,
     nodes: Annotated[int, typer.Option("--nodes", help="How many nodes the cluster has.")] = 3,
     voters: Annotated[int, typer.Option("--voters", help="At most N nodes vote. The others observe.")] = 9,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            "--workers", min=0, max=WORKERS_MAX, help="How many remote workers run at most; by default 10."
+        ),
+    ] = None,
+    stand_ins: Annotated[
+        int,
+        typer.Option(
+            "--stand-ins",
+            min=0,
+            max=WORKERS_MAX,
+            help="Also connect N workers that only pretend to run tasks.",
+        ),
+    ] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in about a minute.")] = False,
     dir: Annotated[
         Path | None, typer.Option("--dir", help="Work there, and keep it; by default a temporary directory.")
@@ -105,6 +121,9 @@ def bench(
         plan = dataclasses.replace(plan, live_s=seconds)
     if rounds is not None:
         plan = dataclasses.replace(plan, rounds=rounds, live_rounds=rounds)
+    plan = dataclasses.replace(
+        plan, workers=plan.workers if workers is None else workers, stand_ins=stand_ins
+    )
     report = (lambda text: None) if json else lambda text: note(f"… {text}")
     result = run_bench(plan, frozenset(only or GROUPS), report, keep=dir is not None)
     if json:

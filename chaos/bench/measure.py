@@ -42,6 +42,8 @@ class BenchPlan:
     latency_per_s: int = 200
     kills: int = 20
     rest_s: float = 10.0
+    workers: int = 10
+    stand_ins: int = 0
     range_ids: int = 1_000_000_000
     keyed_ids: int = 10_000_000
 
@@ -59,6 +61,7 @@ def quick(plan: BenchPlan) -> dict[str, Any]:
         "latency_s": 2.0,
         "kills": 3,
         "rest_s": 5.0,
+        "workers": 2,
         "range_ids": 100_000_000,
         "keyed_ids": 500_000,
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -38,6 +39,25 @@ def memory(pid: int) -> ProcessMemory:
         if name in sizes:
             sizes[name] = int(rest.split()[0]) << 10
     return ProcessMemory(sizes["Rss"], sizes["Pss"])
+
+
+def memory_alone(pids: Iterable[int]) -> int:
+    """Returns about how many bytes these processes would need on a machine of their own. Their PSS is less while
+    others use the same libraries. So each mapped file counts here as in the process that uses most of it."""
+    own = 0
+    files: dict[tuple[str, ...], int] = {}
+    for pid in pids:
+        own += _kilobytes("Pss_Anon", Path(f"/proc/{pid}/smaps_rollup").read_text())
+        for mapping in re.split(r"\n(?=[0-9a-f]+-)", Path(f"/proc/{pid}/smaps").read_text()):
+            place = tuple(mapping.split()[2:5])  # offset, device and inode
+            files[place] = max(
+                files.get(place, 0), _kilobytes("Rss", mapping) - _kilobytes("Anonymous", mapping)
+            )
+    return (own + sum(files.values())) << 10
+
+
+def _kilobytes(name: str, smaps: str) -> int:
+    return int(smaps.partition(f"\n{name}:")[2].split()[0])
 
 
 def children(pid: int) -> list[int]:

@@ -26,6 +26,7 @@ from oncekeeper.chaos.bench.processes import load, machine
 from oncekeeper.chaos.bench.search import search
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
+from oncekeeper.chaos.bench.workers.group import remote_workers
 from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.local_kafka.trial import trial_log
 from oncekeeper.cli.output import CliError
@@ -39,6 +40,7 @@ ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {
     "size": size,
     "charts": charts,
     "failover": failover,
+    "workers": remote_workers,  # last, because the nodes remember that they have had remote workers
 }
 """The groups that are measured on one cluster, one after the other."""
 MEMORY = "memory"  # needs no cluster

@@ -6,6 +6,7 @@ from oncekeeper.chaos.bench.app import find_effect
 from oncekeeper.chaos.bench.effect_files import NUMBER
 from oncekeeper.chaos.bench.memory import measure
 from oncekeeper.chaos.bench.run import GROUPS
+from oncekeeper.chaos.bench.workers.load import finished_between
 from tests.support.cli_shop import oncekeeper
 
 
@@ -34,6 +35,28 @@ def test_every_figure_has_its_samples_and_every_task_took_effect_once(tmp_path):
     # 200 to warm up twice, and the rounds: outside of the system stands each number once.
     numbers = (kept / "effects").read_bytes()
     assert sorted(number for (number,) in NUMBER.iter_unpack(numbers)) == list(range(200 + 6000 + 200 + 2000))
+
+
+@pytest.mark.nightly
+def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_path):
+    small = ("--quick", "--tasks", "2000", "--stand-ins", "3", "--dir", str(tmp_path))
+    found = oncekeeper(tmp_path, "bench", "--only", "workers", *small)
+    start, memory, latency, *rows = (row["samples"] for row in found["rows"])
+    assert len(start["s"]) == 1
+    assert 0 < memory["pss_mb"] < memory["rss_mb"]
+    assert 0 < memory["alone_mb"] < memory["rss_mb"]
+    assert [len(latency[side]["ms"]) for side in ("own", "remote")] == [400, 400]
+    real = [(2, None), (2, 40), (None, 1000), (1, 20)]
+    stand_ins = [(3, None), (3, None), (3, 60)]
+    assert [(row.get("workers"), row.get("tasks")) for row in rows] == real + stand_ins
+    (kept,) = tmp_path.iterdir()
+    numbers = (kept / "effects").read_bytes()
+    assert sorted(number for (number,) in NUMBER.iter_unpack(numbers)) == list(range(100 + 1000))
+
+
+def test_a_task_counts_with_the_part_of_its_run_that_is_measured():
+    ran = [(0, 0, 100), (1, 50, 150), (2, 150, 250), (3, 275, 375), (4, 300, 400)]
+    assert finished_between(ran, 100, 300) == 0.5 + 1 + 0.25
 
 
 @pytest.mark.parametrize("kind", ["ranges", "keyed"])

@@ -1,0 +1,100 @@
+"""Many workers in one process, because one machine has no room for thousands of real ones:
+``python -m oncekeeper.chaos.bench.workers.stand_ins COUNT THREADS PARENT``.
+
+Each is a real Agent with its own connection and lease, so the nodes cannot tell it from a real worker. Only its
+pools are replaced: a timer stands for the task ``remote_wait``. It prints READY when all have a lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+import msgspec
+import uvloop
+
+from oncekeeper.chaos.bench.workers.app import WAIT_S, app, note_wait
+from oncekeeper.chaos.harness.waiting import eventually_async
+from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.agent.agent import Agent, AgentSettings
+from oncekeeper.node.agent.websocket import Dialer
+from oncekeeper.node.cluster.spawning import die_with
+from oncekeeper.node.pools.pools import WorkerPools
+from oncekeeper.node.system import raise_descriptor_limit
+from oncekeeper.worker.handlers import calls_of_app
+from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report, Work
+from oncekeeper.worker.remote_messages import SECRET_BYTES
+
+READY = "all stand-ins have a lease"
+
+
+class StandInPools:
+    """As much of WorkerPools as an Agent needs while nothing fails."""
+
+    def __init__(
+        self, handlers: dict[str, HandlerInfo], threads: int, on_reports: Callable[[list[Report]], None]
+    ) -> None:
+        self.handlers = handlers
+        self._threads = threads
+        self._on_reports = on_reports
+
+    def rooms(self) -> dict[str, int]:
+        return {"io": self._threads}
+
+    def submit(self, work: Work) -> None:
+        asyncio.get_running_loop().call_later(WAIT_S, self._end, work, time.monotonic_ns(), wall_ms())
+
+    def _end(self, work: Work, began_ns: int, began_ms: int) -> None:
+        for body in work.bodies:
+            note_wait(msgspec.json.decode(body)["number"], began_ns)
+        count = len(work.bodies)
+        busy_us = count * (time.monotonic_ns() - began_ns) // 1000
+        self._on_reports(
+            [Report(work.number, (Part(0, count, Ended.DONE),), began_ms, wall_ms(), busy_us, 0)]
+        )
+
+    def kill_all(self) -> None:
+        sys.exit("a stand-in has lost its lease")
+
+    async def _wait_for_nothing(self, *_: object) -> None:
+        pass
+
+    def _do_nothing(self, *_: object) -> None:
+        pass
+
+    start = stop = _wait_for_nothing
+    set_lease = release = forget_doubts = _do_nothing
+
+
+async def run(count: int, threads: int) -> None:
+    cluster = find_cluster()
+    dialer = Dialer(cluster.token, tls_context(cluster.ca))
+    handlers = {name: calls.info for name, calls in calls_of_app(app).items()}
+    agents = [
+        Agent(
+            AgentSettings(host="stand-in", release="stand-in", secret=secrets.token_bytes(SECRET_BYTES)),
+            [partial(dialer.connect, url) for url in cluster.urls],
+            lambda on_reports, _: cast(WorkerPools, StandInPools(handlers, threads, on_reports)),
+            lambda: time.monotonic_ns() // 1_000_000,
+        )
+        for _ in range(count)
+    ]
+    async with asyncio.TaskGroup() as group:
+        for agent in agents:
+            group.create_task(agent.run())
+        await eventually_async(READY, lambda: all(agent.lease for agent in agents))
+        print(READY, flush=True)
+
+
+if __name__ == "__main__":
+    count, threads, parent = map(int, sys.argv[1:])
+    die_with(parent, signal.SIGKILL)
+    raise_descriptor_limit()
+    uvloop.run(run(count, threads))
