@@ -33,7 +33,13 @@ class AiohttpLink:
             raise LinkBroken(str(error)) from None
 
     async def receive(self) -> bytes:
-        message = await self._socket.receive()
+        try:
+            message = await self._socket.receive()
+        except (
+            aiohttp.ClientError,
+            OSError,
+        ) as error:  # it answers a ping, and the other side has gone since
+            raise LinkBroken(str(error)) from None
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise LinkBroken("the connection has ended")
         return bytes(message.data)

@@ -31,8 +31,7 @@ async def connect_worker(node: NodeApi, request: web.Request) -> web.StreamRespo
         return key is None or (node.ledger.access.get(name) == key and not 0 < key.expires_ms <= wall_ms())
 
     socket = web.WebSocketResponse(max_msg_size=PACKET_BYTES_MAX, compress=False)
-    await socket.prepare(request)
-    await node.gateway.serve_worker(_link(socket, request), request[QUEUES], is_allowed)
+    await node.gateway.serve_worker(await _link(socket, request), request[QUEUES], is_allowed)
     return socket
 
 
@@ -40,12 +39,15 @@ async def connect_node(node: NodeApi, request: web.Request) -> web.StreamRespons
     if request[ROLE] != ADMIN or request[WHO]:
         raise ApiError(403, "only the nodes of this cluster may use this route")
     socket = web.WebSocketResponse(max_msg_size=PACKET_BYTES_MAX, compress=False, heartbeat=RELAY_BEAT_S)
-    await socket.prepare(request)
-    await node.gateway.serve_node(_link(socket, request))
+    await node.gateway.serve_node(await _link(socket, request))
     return socket
 
 
-def _link(socket: web.WebSocketResponse, request: web.Request) -> AiohttpLink:
+async def _link(socket: web.WebSocketResponse, request: web.Request) -> AiohttpLink:
+    try:
+        await socket.prepare(request)
+    except ConnectionError:  # usual while this node is busy, so it is not logged as a fault
+        raise ApiError(400, "the other side has closed the connection before it got an answer") from None
     transport = request.transport
     return AiohttpLink(socket, transport.abort if transport is not None else lambda: None)
 
