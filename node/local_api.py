@@ -209,11 +209,7 @@ class LocalNodeApi:
         )
 
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
-        return (
-            await self._node.pools.outbox.look(timeout_s)
-            if self._node.config.app and self._node.pools.handlers
-            else None
-        )
+        return await self._node.runners.look_at_outbox(timeout_s)
 
     def _worker_counts(self) -> dict[str, int]:
         stats = self._node.pools.stats()

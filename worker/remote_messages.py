@@ -22,6 +22,7 @@ from msgspec import Meta
 
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import Count, Report, Work
 from oncekeeper.worker.output import PrintedLine
 
@@ -175,7 +176,11 @@ class AskProgress(_Message, frozen=True):
     task: TaskId
 
 
-NodeSays = RunWork | Ask | StopTask | AskProgress
+class AskOutbox(_Message, frozen=True):
+    number: int
+
+
+NodeSays = RunWork | Ask | StopTask | AskProgress | AskOutbox
 
 
 class Reports(_Message, frozen=True):
@@ -201,4 +206,11 @@ class ToldProgress(_Message, frozen=True):
     progress: TaskProgress | None
 
 
-WorkerSays = Reports | Followed | Output | ToldProgress
+class ToldOutbox(_Message, frozen=True):
+    """Answers an AskOutbox."""
+
+    number: int
+    found: OutboxLook | None  # None: the application has no outbox
+
+
+WorkerSays = ToldOutbox | Reports | Followed | Output | ToldProgress

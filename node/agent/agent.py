@@ -36,6 +36,7 @@ SETTLE_S_MAX: Final = 5.0
 """How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
 LEAVE_S_MAX: Final = 10.0
 LOOK_S: Final = 0.02
+OUTBOX_S: Final = 5.0
 
 _from_gateway = msgspec.msgpack.Decoder(list[r.ToWorker])
 _from_node = msgspec.msgpack.Decoder(r.NodeSays)
@@ -86,6 +87,7 @@ class Agent:
         self._stop = asyncio.Event()
         self._is_leaving = False
         self._trouble = ""
+        self._looks: dict[str, asyncio.Task[None]] = {}  # at the outbox, for each node
 
     # --- start and stop -----------------------------------------------------------------------------------------
 
@@ -109,7 +111,7 @@ class Agent:
             await asyncio.wait((connecting, working), return_when=asyncio.FIRST_COMPLETED)
             (connecting if connecting.done() else working).result()
         finally:
-            for task in (connecting, working):
+            for task in (connecting, working, *self._looks.values()):
                 task.cancel()
             await asyncio.gather(connecting, working, return_exceptions=True)
             # A worker that is refused later lets its tasks run for the rest of its lease.
@@ -340,8 +342,17 @@ class Agent:
                 self.pools.stop_task(task_id)
             case r.AskProgress(number, task_id):
                 self._say(node, r.ToldProgress(number, self.pools.progress(task_id)))
+            case r.AskOutbox(number):
+                if (earlier := self._looks.get(node)) is not None:
+                    earlier.cancel()
+                self._looks[node] = asyncio.ensure_future(self._tell_of_outbox(node, number))
             case _:
                 assert_never(message)
+
+    async def _tell_of_outbox(self, node: str, number: int) -> None:
+        while not self.pools.slots("io"):  # until then the pools may not know that there is an outbox
+            await asyncio.sleep(LOOK_S)
+        self._say(node, r.ToldOutbox(number, await self.pools.outbox.look(OUTBOX_S)))
 
     def _run(self, node: str, run: r.RunWork) -> None:
         if why := self._refusal(run):

@@ -4,54 +4,61 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Generic, TypeVar
 
-from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.sql.outbox_look import OutboxLook
-from oncekeeper.worker.frames import LookAtOutbox
+
+W = TypeVar("W")  # a worker process, or the lease of a remote worker
 
 
-class OutboxQuestions:
-    """``ready`` returns a process that moves rows, or None if none takes work now."""
+class OutboxQuestions(Generic[W]):
+    """``ready`` returns a worker that moves rows, or None if none takes work now. ``send`` asks it."""
 
-    def __init__(self, ready: Callable[[], WorkerProcess | None]) -> None:
+    def __init__(self, ready: Callable[[], W | None], send: Callable[[W], None]) -> None:
         self._ready = ready
-        self._asked: tuple[WorkerProcess, asyncio.Future[OutboxLook | None]] | None = None
-        self._has_none: WorkerProcess | None = None  # a process whose application has no outbox
+        self._send = send
+        self._asked: tuple[W, asyncio.Future[OutboxLook | None]] | None = None
+        self._has_none: W | None = None  # a worker whose application has no outbox
         self._has_outbox: bool | None = None  # by the last answer
 
     async def look(self, timeout_s: float) -> OutboxLook | None:
         """Returns what the outbox had at some moment after this call began; None if the application has none."""
-        process = self._ready()
-        if process is None:
+        worker = self._ready()
+        if worker is None:
             return self._unknown("no worker is ready") if self._has_outbox else None
-        if process is self._has_none:
+        if worker == self._has_none:
             return None
         try:
             async with asyncio.timeout(timeout_s):
-                # A process gets one question at a time, because a database that hangs would let them pile up. The
+                # A worker gets one question at a time, because a database that hangs would let them pile up. The
                 # answer to an earlier question is too old. All callers that wait for it share the next one.
-                if (earlier := self._open(process)) is not None:
+                if (earlier := self._open(worker)) is not None:
                     await asyncio.shield(earlier)
-                return await asyncio.shield(self._open(process) or self._ask(process))
+                return await asyncio.shield(self._open(worker) or self._ask(worker))
         except TimeoutError:
             if self._has_outbox is False:
                 return None
             return self._unknown("its database, or the worker that asks it, does not answer")
 
-    def answered(self, process: WorkerProcess | None, found: OutboxLook | None) -> None:
-        if process is not None and (answer := self._open(process)) is not None:
+    def answered(self, worker: W | None, found: OutboxLook | None) -> None:
+        if worker is not None and (answer := self._open(worker)) is not None:
             self._has_outbox = found is not None
-            self._has_none = process if found is None else None
+            self._has_none = worker if found is None else None
             answer.set_result(found)
 
-    def _open(self, process: WorkerProcess) -> asyncio.Future[OutboxLook | None] | None:
-        if self._asked is None or self._asked[0] is not process or self._asked[1].done():
+    def ask_again(self, worker: W) -> None:
+        """Repeats the open question to this worker, because it or its answer may be lost."""
+        if self._open(worker) is not None:
+            self._send(worker)
+
+    def _open(self, worker: W) -> asyncio.Future[OutboxLook | None] | None:
+        if self._asked is None or self._asked[0] != worker or self._asked[1].done():
             return None
         return self._asked[1]
 
-    def _ask(self, process: WorkerProcess) -> asyncio.Future[OutboxLook | None]:
-        self._asked = process, asyncio.get_running_loop().create_future()
-        process.send(LookAtOutbox())
+    def _ask(self, worker: W) -> asyncio.Future[OutboxLook | None]:
+        self._asked = worker, asyncio.get_running_loop().create_future()
+        self._send(worker)
         return self._asked[1]
 
     @staticmethod

@@ -50,6 +50,7 @@ from oncekeeper.worker.frames import (
     WORK_BYTES_MAX,
     WORK_COUNT_MAX,
     Job,
+    LookAtOutbox,
     OutboxSeen,
     Progressed,
     Spec,
@@ -136,7 +137,7 @@ class WorkerPools:
         self._dispatching = False
         self._stopping = False
         self.questions = Questions(self.submit)
-        self.outbox = OutboxQuestions(self._outbox_process)
+        self.outbox = OutboxQuestions(self._outbox_process, lambda process: process.send(LookAtOutbox()))
 
     # --- start and stop ----------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.slices import Seat
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
+from oncekeeper.node.pools.outbox_questions import OutboxQuestions
 from oncekeeper.node.pools.questions import Questions
 from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
@@ -79,6 +80,8 @@ class RemoteWorkers:
             config.node_id, peers, gateway, connect, clock_ms, self._changed, self._heard, lambda: self._load
         )
         self.questions = Questions(self.submit_anywhere)
+        self.outbox = OutboxQuestions(self._outbox_worker, self._ask_outbox)
+        self._outbox_number = -1  # of the last question
         self.workers: dict[int, m.RemoteWorker] = {}
         """Those that this node reaches, and whose leases its ledger has."""
         self.sent = SentWorks()
@@ -127,6 +130,8 @@ class RemoteWorkers:
             else:
                 self.workers[number] = worker
             self._tell(m.WorkerReached(number, worker))
+        if may_have_lost:
+            self.outbox.ask_again(number)
         for sent in self.sent.of(number) if lease is None or may_have_lost else ():
             if lease is None or sent.work.mode is not Mode.RUN:
                 self._give_up(number, sent, 0)
@@ -250,6 +255,8 @@ class RemoteWorkers:
             case r.Followed(session, number) if session == self._session:
                 if (sent := self.sent.remove(lease, number)) is not None:
                     self._give_up(lease, sent, FOLLOWED_LOOK_MS)
+            case r.ToldOutbox(number, seen) if number == self._outbox_number:
+                self.outbox.answered(lease, seen)
             case r.Output(line):
                 self._on_line(line)
             case r.ToldProgress(number) if (
@@ -264,6 +271,14 @@ class RemoteWorkers:
             self._stats.setdefault(work.handler, HandlerStats()).add_parts(report.parts, report.busy_us)
 
     # --- what people ask ----------------------------------------------------------------------------------------
+
+    def _outbox_worker(self) -> int | None:
+        """Returns the lease of the newest worker that takes work. It probably has the newest code."""
+        return max((lease for lease, worker in self.workers.items() if worker.rooms), default=None)
+
+    def _ask_outbox(self, lease: int) -> None:
+        self._outbox_number = next(self._turns)
+        self.routes.send(lease, r.AskOutbox(self._outbox_number))
 
     def stop_task(self, task_id: TaskId) -> None:
         """If this is lost, the worker learns of it with the next renewal of its lease."""

@@ -21,6 +21,7 @@ from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.remote.remote_workers import RemoteWorkers
 from oncekeeper.raft.ledger.commands import Command, Effects
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
 
@@ -149,6 +150,11 @@ class Runners:
 
     async def check(self, work: Work) -> Part:
         return await (self._pools if self._is_own(work.handler) else self.remote).questions.ask(work)
+
+    async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
+        if not self._config.app:
+            return await self.remote.outbox.look(timeout_s)
+        return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
 
     def stop_task(self, task_id: TaskId) -> None:
         self._pools.stop_task(task_id)

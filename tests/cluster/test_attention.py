@@ -13,10 +13,12 @@ import pytest
 import sqlalchemy as sa
 
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.errors import KeyConflict
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import PLACES, place_settings, remote_workers
 from tests.support.real_cluster import ALONE
 
 APP = """
@@ -46,6 +48,7 @@ def fetched() -> None: ...
 class Shop:
     folder: Path
     tasks: Any
+    workers: WorkerProcesses
 
     def sql(self, statement: str) -> None:
         with self.tasks.engine.begin() as transaction:
@@ -79,20 +82,24 @@ class Shop:
         assert sorted((self.folder / "effects").read_text().split()) == sorted(effects)
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+@pytest.fixture(scope="module", params=PLACES)
+def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("attention")
     (folder / "stuckshop.py").write_text(APP)
     # A node that loses its session forgets what is stuck, until it has looked again.
     settings = {**ALONE, "stall_ms": 1200}
-    create(folder / "oncekeeper-data", nodes=1, app="stuckshop:app", app_dir=folder, settings=settings)
+    place = place_settings("stuckshop:app", request.param)
+    create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=settings, **place)
     oncekeeper(folder, "cluster", "up", "--detach")
     try:
-        with pytest.MonkeyPatch.context() as patch:
+        with (
+            remote_workers(folder, "stuckshop:app", int(request.param)) as workers,
+            pytest.MonkeyPatch.context() as patch,
+        ):
             patch.syspath_prepend(folder)
             patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
             oncekeeper(folder, "wait", "--idle", "--timeout", "60")  # then the table is there
-            yield Shop(folder, importlib.import_module("stuckshop"))
+            yield Shop(folder, importlib.import_module("stuckshop"), workers)
     finally:
         sys.modules.pop("stuckshop", None)
         oncekeeper(folder, "cluster", "down", "--timeout", "5")
@@ -168,3 +175,14 @@ def test_tasks_that_no_program_fetches_are_shown_and_explained(shop: Shop) -> No
     assert CAUSES["program"].title in str(oncekeeper(shop.folder, "why", task.id))
     task.cancel(running=True)
     shop.ends_with()
+
+
+@pytest.mark.parametrize("running", [True], ids=["remote"], indirect=True)
+def test_an_outbox_without_any_remote_worker_is_shown(shop: Shop) -> None:
+    assert shop.workers.stop("w1") == [0]
+    with shop.tasks.engine.begin() as transaction:
+        shop.tasks.note.submit_in(transaction, "d")
+    assert "the outbox cannot be read" in shop.not_idle()
+    assert "no worker is ready" in shop.needs("outbox")[0]["detail"]
+    shop.workers.start("w1")
+    shop.ends_with("d")

@@ -1,0 +1,57 @@
+"""Lets a test run in both places where handlers run: on the nodes' own workers, and on remote workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
+from oncekeeper.node.cluster.directory import open_cluster
+from tests.support.cli_shop import oncekeeper
+
+PLACES = [pytest.param(False, id="nodes"), pytest.param(True, id="remote", marks=pytest.mark.nightly)]
+"""The values of ``is_remote``."""
+both_places = pytest.mark.parametrize("is_remote", PLACES)
+
+
+def place_options(app: str, is_remote: bool) -> tuple[str, ...]:
+    """Returns what `cluster up` needs to know of the application."""
+    return ("--coordinate-only",) if is_remote else ("--app", app)
+
+
+def place_settings(app: str, is_remote: bool, log: Mapping[str, object] | None = None) -> dict[str, object]:
+    """The same, as arguments of ``create``."""
+    if is_remote:
+        return {"app": "", "log_settings": {**(log or {}), "coordinate_only": True}}
+    return {"app": app, "log_settings": log}
+
+
+@contextmanager
+def remote_workers(
+    folder: Path,
+    app: str,
+    count: int,
+    *options: str,
+    app_dir: Path | None = None,
+    env: Mapping[str, str] = {},
+) -> Iterator[WorkerProcesses]:
+    """Runs so many workers for the cluster that `cluster up` has started in the folder. They log to workers/."""
+    cluster = open_cluster(folder / "oncekeeper-data")
+    with WorkerProcesses(cluster, app, app_dir or folder, folder / "workers", env) as workers:
+        for number in range(count):
+            workers.start(f"w{number + 1}", "--cpu-workers", "1", *options)
+        workers.wait_connected()
+        yield workers
+
+
+@contextmanager
+def cluster_up(folder: Path, app: str, *options: str, workers: int = 0) -> Iterator[None]:
+    """Runs a new cluster. If it has remote ``workers``, its nodes have no application."""
+    with ExitStack() as stack:
+        oncekeeper(folder, "cluster", "up", *place_options(app, bool(workers)), *options, "--detach")
+        stack.callback(oncekeeper, folder, "cluster", "down", "--timeout", "5")
+        stack.enter_context(remote_workers(folder, app, workers))
+        yield
