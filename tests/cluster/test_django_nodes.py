@@ -14,6 +14,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
 from tests.support.django_project import DjangoProject, dev, new_postgres
+from tests.support.places import both_places
 from tests.support.postgres import CommitProxy, pooled, running_server
 
 NIGHTLY = pytest.mark.nightly
@@ -55,13 +56,14 @@ print(app.handle(handle.id).result(60), app.handle(notify.options(delay="1d").su
 """
 
 
-def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_remote", [False, True], ids=["nodes", "remote"])
+def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Path, is_remote: bool) -> None:
     project = DjangoProject.of_site(tmp_path)
     project.script(
         "from django.core.management import call_command; call_command('migrate', verbosity=0)\n"
         "from shop.tasks import *; charge.submit('a'); waits.submit('async')"
     )
-    with project.nodes():
+    with project.nodes(is_remote=is_remote):
         eventually("all have run", lambda: effects(project) == [*of_charge("a"), "async"])
         before, refusal, after = project.script(ASKS_AT_ONCE).splitlines()
         assert (before, after) == ("waiting waiting", "b cancelled")
@@ -70,8 +72,9 @@ def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Pat
 
 @NIGHTLY
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "pool", "pgbouncer"])
+@both_places
 def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect_once(
-    kind: str, request: pytest.FixtureRequest, tmp_path: Path
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, is_remote: bool
 ) -> None:
     with ExitStack() as stack:
         database = None if kind == "sqlite" else new_postgres(request.getfixturevalue("port"), "shop")
@@ -87,7 +90,7 @@ def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect
             "from shop.tasks import *\n"
             f"charge.submit_many([(each,) for each in {traps}]); print('sqlalchemy' in sys.modules)"
         )
-        stack.enter_context(project.nodes())
+        stack.enter_context(project.nodes(is_remote=is_remote))
         eventually("all have taken effect", lambda: len(effects(project)) >= 3 * len(traps))
         said = project.script(
             "from shop.tasks import *\n"
@@ -102,12 +105,15 @@ def test_a_web_process_needs_only_its_database_and_a_killed_handler_takes_effect
 
 
 @NIGHTLY
-def test_a_handler_takes_effect_once_whatever_happens_to_its_commit(tmp_path: Path, port: int) -> None:
+@both_places
+def test_a_handler_takes_effect_once_whatever_happens_to_its_commit(
+    tmp_path: Path, port: int, is_remote: bool
+) -> None:
     ways = ["question", "answer", "kill, question", "kill, answer"]
     with CommitProxy(port) as proxy:
         project = DjangoProject.of_site(tmp_path, new_postgres(port, "shop") | {"PORT": proxy.port})
         project.manage("migrate")
-        with project.nodes():
+        with project.nodes(is_remote=is_remote):
             for way in ways:
                 project.script(
                     f"from shop.tasks import *; charge.submit({way!r}, \"SELECT 'to the proxy: PID {way}.'\")"

@@ -10,12 +10,13 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import psycopg
 
+from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
 
 SITE = Path(__file__).with_name("django_site")
@@ -95,10 +96,17 @@ class DjangoProject:
             return found.fetchall() if found.description else []
 
     @contextmanager
-    def nodes(self, count: int = 1) -> Iterator[None]:
+    def nodes(self, count: int = 1, is_remote: bool = False) -> Iterator[None]:
+        """``is_remote``: the nodes have no application, and one remote worker runs it."""
         try:
-            self.manage("oncekeeper", "cluster", "up", "--detach", "--nodes", str(count))
-            yield
+            options = ["--coordinate-only"] * is_remote
+            self.manage("oncekeeper", "cluster", "up", "--detach", "--nodes", str(count), *options)
+            with ExitStack() as stack:
+                if is_remote:
+                    stack.enter_context(dev(self, "manage.py", "oncekeeper", "worker", "--cpu-workers", "1"))
+                    log = self.folder / "dev.log"
+                    eventually("the worker is connected", lambda: "is connected to node" in log.read_text())
+                yield
         finally:
             if (self.folder / "oncekeeper-data").exists():
                 oncekeeper(self.folder, "cluster", "down", "--timeout", "5")
@@ -106,7 +114,7 @@ class DjangoProject:
 
 @contextmanager
 def dev(project: DjangoProject, *command: str, **variables: str) -> Iterator[None]:
-    """Runs a command of `dev` during the block. Its output is in dev.log."""
+    """Runs `dev` or `worker` during the block. Its output is in dev.log."""
     with (project.folder / "dev.log").open("w") as log:
         process = subprocess.Popen(
             [sys.executable, *command],

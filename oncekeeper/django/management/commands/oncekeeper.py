@@ -1,4 +1,4 @@
-"""Runs a command of ``oncekeeper`` for this project: `dev`, `cluster up`, `status` and all others."""
+"""Runs a command of ``oncekeeper`` for this project: `dev`, `cluster up`, `worker`, `status` and all others."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from oncekeeper.django.isolation import is_testing
 
 APP = "oncekeeper.django:app"
 WITH_APP = (["dev"], ["cluster", "up"], ["cluster", "init"])
-WITH_FOLDER = (*WITH_APP, ["node", "join"])
+WITH_FOLDER = (*WITH_APP, ["node", "join"], ["worker"])
 
 
 class Command(BaseCommand):
@@ -58,7 +58,11 @@ class Command(BaseCommand):
             self.check_migrations()  # as runserver does
             # Without --keep, the tasks that the node has taken from the outbox would be deleted with its cluster.
             return run([*words, "--keep", APP])
-        is_named = _value(words, "--app") is not None or not _begins(words, WITH_APP)
+        if words[0] == "worker":
+            return run([*words, APP])
+        is_named = (
+            "--coordinate-only" in words or _value(words, "--app") is not None or not _begins(words, WITH_APP)
+        )
         return run(words if is_named else [*words, "--app", APP])
 
 
