@@ -35,6 +35,9 @@ def worker(
     replace_app: Annotated[
         bool, Option("--replace-app", help="Accept that the cluster has run an application of another name.")
     ] = False,
+    program: Annotated[
+        str, Option(help="Runs the tasks in place of Python's workers, as with a node's setting worker.")
+    ] = "",
     app_dir: AppDirOption = None,
     json: Annotated[bool, Option("--json", help="Log lines of JSON, as a node does.")] = False,
 ) -> int:
@@ -67,6 +70,7 @@ def worker(
         isolated_workers=isolated_workers,
         async_tasks=async_tasks,
         memory_bytes=memory_bytes,
+        program=program,
         drain_s=drain,
         replaces_app=replace_app,
         logs_json=json,

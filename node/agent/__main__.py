@@ -61,6 +61,7 @@ async def run(options: WorkerOptions, folder: Path) -> None:
         io_threads=options.threads,
         async_tasks_max=options.async_tasks,
         memory_bytes_max=options.memory_bytes,
+        program=options.program,
         node=host,
         is_remote=True,
     )

@@ -15,6 +15,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     isolated_workers: int
     async_tasks: int
     memory_bytes: int
+    program: str
     drain_s: float
     replaces_app: bool
     logs_json: bool
