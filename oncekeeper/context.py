@@ -203,12 +203,12 @@ class CurrentWorker(msgspec.Struct, frozen=True):
     """The worker process in which the application runs."""
 
     node: str
-    """The name of its node, such as "n1"."""
+    """The name of its node, such as "n1". In a remote worker: the name of its host."""
     kind: str
     """For which handlers it is: "io", "cpu" or "isolated"."""
     is_first: bool = False
     """Whether it is the first of the node's I/O workers, or has taken its place. Let it do what a node must do
-    once."""
+    once. Each remote worker has such a process, too."""
 
 
 workers: list[CurrentWorker] = []

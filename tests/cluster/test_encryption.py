@@ -7,12 +7,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.support.places import both_places
 from tests.support.postgres import running_server
 from tests.support.secret_tasks import no_file_shows_a_task
 
 
-def test_no_file_of_a_cluster_shows_a_task(tmp_path: Path) -> None:
-    no_file_shows_a_task(tmp_path)
+@both_places
+def test_no_file_of_a_cluster_shows_a_task(tmp_path: Path, is_remote: bool) -> None:
+    no_file_shows_a_task(tmp_path, is_remote=is_remote)
 
 
 @pytest.mark.nightly

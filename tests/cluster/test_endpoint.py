@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 import playwright
@@ -22,6 +23,7 @@ from oncekeeper.endpoint import EndpointError
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.handlers import Running
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import both_places, cluster_up
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "any_language"
 NODE_JS = Path(playwright.__file__).parent / "driver" / "node"
@@ -56,8 +58,9 @@ class PostOffice:
         return sorted(each.read_text() for each in self._letters.glob("*.letter"))
 
 
+@both_places
 def test_each_letter_is_written_although_the_server_is_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_remote: bool
 ) -> None:
     monkeypatch.setenv("POST_OFFICE_SECRET", SECRET)
     server = PostOffice(tmp_path)
@@ -66,8 +69,9 @@ def test_each_letter_is_written_although_the_server_is_killed(
     wanted = [f"person {number:03}" for number in range(LETTERS)]
     tasks = [json.dumps({"handler": "letters.send", "body": {"to": name}}) for name in [*wanted, ""]]
     (tmp_path / "tasks.jsonl").write_text("\n".join(tasks))
-    oncekeeper(tmp_path, "cluster", "up", "--app", "letters:app", "--nodes", "1", "--detach")
-    try:
+    with ExitStack() as stack:
+        stack.callback(server.kill)
+        stack.enter_context(cluster_up(tmp_path, "letters:app", "--nodes", "1", workers=int(is_remote)))
         oncekeeper(tmp_path, "submit", "--file", "tasks.jsonl")
         for _ in range(KILLS):
             time.sleep(0.1)  # in which some letters are written
@@ -78,9 +82,6 @@ def test_each_letter_is_written_although_the_server_is_killed(
         assert server.sent() == [f"Dear {name}\n" for name in wanted]
         (dead,) = oncekeeper(tmp_path, "task", "list", "--state", "dead")["tasks"]
         assert "a letter needs an address" in json.dumps(dead)
-    finally:
-        oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
-        server.kill()
 
 
 def in_go(folder: Path) -> list[str | Path]:

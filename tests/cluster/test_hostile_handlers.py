@@ -14,16 +14,22 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids, TaskId
 from tests.support.hostile_deeds import ASYNC_DEEDS, DEEDS
+from tests.support.places import PLACES
 from tests.support.real_cluster import RealCluster
 
 CROWD = 40  # more than there are threads, so that some wait in the worker
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+@pytest.fixture(scope="module", params=PLACES)
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[RealCluster]:
     # One node with one I/O worker: all that waits and all that misbehaves shares a process.
     with RealCluster(
-        tmp_path_factory.mktemp("hostile"), nodes=1, app="tests.support.hostile_app:app"
+        tmp_path_factory.mktemp("hostile"),
+        nodes=1,
+        app="tests.support.hostile_app:app",
+        is_remote=request.param,
     ) as running:
         running.start()
         running.wait_up()
@@ -99,4 +105,4 @@ def test_a_handler_whose_body_never_ran_is_a_dead_letter_and_not_executed(
 
 def test_the_whole_history_is_right_and_no_worker_was_lost(cluster: RealCluster) -> None:
     cluster.check(troubled=("n1",))  # its log has what the handlers printed
-    assert "tasks in doubt" not in cluster.log_text("n1")
+    assert "tasks in doubt" not in cluster.handlers_log()

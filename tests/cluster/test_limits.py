@@ -14,6 +14,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import PLACES, cluster_up
 
 pytestmark = pytest.mark.nightly
 
@@ -85,22 +86,25 @@ class Shop:
 
 
 @contextlib.contextmanager
-def running(folder: Path, name: str, *options: str) -> Iterator[Shop]:
+def running(folder: Path, name: str, *options: str, workers: int = 0) -> Iterator[Shop]:
     (folder / f"{name}.py").write_text(APP)
-    oncekeeper(folder, "cluster", "up", "--app", f"{name}:app", *options, "--detach")
     try:
-        with pytest.MonkeyPatch.context() as patch:
+        with (
+            cluster_up(folder, f"{name}:app", *options, workers=workers),
+            pytest.MonkeyPatch.context() as patch,
+        ):
             patch.syspath_prepend(folder)
             patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
             yield Shop(folder, importlib.import_module(name))
     finally:
         sys.modules.pop(name, None)
-        oncekeeper(folder, "cluster", "down", "--timeout", "5")
 
 
-@pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    with running(tmp_path_factory.mktemp("limits"), "limitedshop", "--nodes", "3") as shop:
+@pytest.fixture(scope="module", params=PLACES)
+def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with running(
+        tmp_path_factory.mktemp("limits"), "limitedshop", "--nodes", "3", workers=3 * request.param
+    ) as shop:
         yield shop
 
 

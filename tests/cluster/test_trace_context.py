@@ -9,15 +9,16 @@ import pytest
 from oncekeeper import Handle
 from oncekeeper.dedup.ids import ids_of, keyed_id
 from oncekeeper.message.envelope import TaskBatch
+from tests.support.places import both_places
 from tests.support.real_cluster import RealCluster
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, both_places]
 
 PARENT, STATE = f"00-{1:032x}-{2:016x}-01", "ot=th:8,shop=a b"
 
 
-def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app") as cluster:
+def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Path, is_remote: bool) -> None:
+    with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app", is_remote=is_remote) as cluster:
         cluster.start()
         cluster.wait_up()
         handles = [
@@ -38,8 +39,10 @@ def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Pat
         assert [each.result(timeout=120) for each, _ in handles] == [[PARENT, state] for _, state in handles]
 
 
-def test_each_of_the_single_submits_that_a_node_joins_keeps_its_own_parent(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app") as cluster:
+def test_each_of_the_single_submits_that_a_node_joins_keeps_its_own_parent(
+    tmp_path: Path, is_remote: bool
+) -> None:
+    with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app", is_remote=is_remote) as cluster:
         cluster.start()
         cluster.wait_up()
         parents = {keyed_id("default", str(n)): f"00-{n:032x}-{n:016x}-01" for n in range(1, 121)}

@@ -1,25 +1,29 @@
-"""What a handler can see and do is the same in real worker processes and in the cluster in memory."""
+"""What a handler can see and do is the same in a node's worker processes, on a remote worker, and in memory."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.worker.messages import Ended, Mode, Work
 from tests.support import seeing_app
+from tests.support.real_cluster import RealCluster
 from tests.support.worker_pool import bench, body
 
 Run = Callable[[str, str], tuple[str, object]]
 """Runs a deed in the handler with this name. Returns the outcome of its first attempt, and its result."""
 
 OUTCOMES = {Ended.DONE: "done", Ended.RAISED: "failed", Ended.INVALID: "given up", Ended.CRASHED: "in doubt"}
+ENDS = {("executed", 1): "done", ("dead", 2): "failed", ("dead", 1): "given up", ("suspect", 1): "in doubt"}
+"""The same outcomes, by a task's last state and the number of its attempts."""
 KINDS = ("threads", "async", "cpu")
 
 
@@ -46,20 +50,55 @@ def real_workers(directory: Path, app: str) -> Iterator[Run]:
         loop.close()
 
 
-@pytest.fixture(scope="module")
-def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+@contextmanager
+def remote_worker(directory: Path, app: str) -> Iterator[Run]:
+    with RealCluster(directory, nodes=1, app=f"{seeing_app.__name__}:{app}", is_remote=True) as cluster:
+        cluster.start()
+        cluster.wait_up()
+
+        def run(handler: str, deed: str) -> tuple[str, object]:
+            handle = cluster.client.submit(handler, {"deed": deed}, queue="other")
+
+            def outcome() -> str | None:
+                info = handle.info()
+                return (
+                    ENDS.get((info.state, len(info.attempts)))
+                    if all(each.ending for each in info.attempts)
+                    else None
+                )
+
+            found = eventually(f"{deed} has ended", outcome)
+            assert "tasks in doubt" not in cluster.handlers_log(), "the worker died"
+            return found, handle.result() if found == "done" else None
+
+        yield run
+
+
+def of_both_apps(
+    place: Callable[[Path, str], AbstractContextManager[Run]], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Run]:
     with ExitStack() as stack:
         runs = {
-            name: stack.enter_context(real_workers(tmp_path_factory.mktemp(name), app))
+            name: stack.enter_context(place(tmp_path_factory.mktemp(name), app))
             for name, app in (("seeing", "app"), ("wrapped", "wrapped"))
         }
         yield lambda handler, deed: runs[handler.partition(".")[0]](handler, deed)
 
 
-@pytest.fixture(params=["real", "memory"])
+@pytest.fixture(scope="module")
+def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+    yield from of_both_apps(real_workers, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def remote(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+    yield from of_both_apps(remote_worker, tmp_path_factory)
+
+
+@pytest.fixture(params=["real", "remote", "memory"])
 def run(request: pytest.FixtureRequest) -> Iterator[Run]:
-    if request.param == "real":
-        yield request.getfixturevalue("real")
+    if request.param != "memory":
+        yield request.getfixturevalue(request.param)
         return
     with InMemoryCluster(nodes=1, partitions=1, hooks=True) as cluster:
         cluster.use(seeing_app.app)
@@ -68,8 +107,7 @@ def run(request: pytest.FixtureRequest) -> Iterator[Run]:
         def in_memory(handler: str, deed: str) -> tuple[str, object]:
             handle = cluster.submit(seeing_app.TASKS[handler].options(queue="other"), deed)
             cluster.run_until_idle()
-            outcomes = {("executed", 1): "done", ("dead", 2): "failed", ("dead", 1): "given up"}
-            outcome = (outcomes | {("suspect", 1): "in doubt"})[handle.status(), cluster.runs(handle)]
+            outcome = ENDS[handle.status(), cluster.runs(handle)]
             return outcome, handle.result() if outcome == "done" else None
 
         yield in_memory

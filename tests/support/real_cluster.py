@@ -14,6 +14,7 @@ from typing import Any
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.nodes import read_positions
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.chaos.invariants import check as checkers
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.scenarios.gather import tell_decisions, tell_log
@@ -26,6 +27,7 @@ from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import ask_nodes
+from tests.support.places import place_settings
 
 APP_DIR = Path(__file__).resolve().parents[2]
 SETTINGS: dict[str, object] = {
@@ -35,6 +37,8 @@ SETTINGS: dict[str, object] = {
 }
 # The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session.
 ALONE: dict[str, object] = {"session_timeout_ms": 20_000}
+WORKER = "w1"
+WORKER_OPTIONS = "--cpu-workers", "1", "--async-tasks", "1024"
 POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold") | {"falters": "rerun"}
 
 
@@ -55,21 +59,27 @@ class RealCluster(NodeProcesses):
         app: str = "tests.support.real_app:app",
         data: Path | None = None,
         log_settings: Mapping[str, object] | None = None,
+        is_remote: bool = False,
     ) -> None:
-        """``data``: the cluster's own directory, if it shall not be in ``folder``."""
+        """``data``: the cluster's own directory, if it shall not be in ``folder``. ``is_remote``: the nodes have no
+        application, and one remote worker runs it."""
         self.home = folder / "home"
         for each in ("traps", "caught", "released"):
             (self.home / each).mkdir(parents=True)
         cluster = create(
             data or folder / "data",
             nodes=nodes,
-            app=app,
             app_dir=APP_DIR,
             settings={**SETTINGS, **(ALONE if nodes == 1 else {}), **(settings or {})},
-            log_settings=log_settings,
+            **place_settings(app, is_remote, log_settings),
         )
         super().__init__(cluster, {"ONCE_TEST_HOME": str(self.home), **(env or {})})
         self.nodes = self.names
+        self.workers = (
+            WorkerProcesses(cluster, app, APP_DIR, folder / "workers", self.environment)
+            if is_remote
+            else None
+        )
         self.sink = Effects(self.home / "effects")
         self.history = h.History()
         self.keys: dict[TaskId, str] = {}
@@ -82,11 +92,15 @@ class RealCluster(NodeProcesses):
 
     def close(self) -> None:
         self.stop_watching()
+        if self.workers is not None:
+            self.workers.kill(*self.workers.processes)
         super().close()
 
     def start(self, *nodes: str, crash_at: str = "", env: Mapping[str, str] | None = None) -> None:
         for node in nodes or self.nodes:
             self.start_node(node, {"crash_at": crash_at} if crash_at else {}, env)
+        if self.workers is not None and not self.workers.processes:
+            self.workers.start(WORKER, *WORKER_OPTIONS)
         if self._watcher is None:
             self._watcher = threading.Thread(target=self._watch_positions, daemon=True)
             self._watcher.start()
@@ -96,6 +110,15 @@ class RealCluster(NodeProcesses):
     ) -> None:
         self._apis.clear()
         super().start_node(node, settings, env)
+
+    def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
+        super().wait_up(*nodes, seconds=seconds)
+        if self.workers is not None:
+            self.workers.wait_connected()
+
+    def handlers_log(self) -> str:
+        """Returns the log of the process whose workers run the handlers, in a cluster of one node."""
+        return self.log_text("n1") if self.workers is None else self.workers.log_text(WORKER)
 
     def stop(self, *nodes: str, seconds: float = WAIT_S) -> dict[str, int]:
         """Asks these nodes to drain, or all. Returns their exit codes."""

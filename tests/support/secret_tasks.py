@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import place_options, remote_workers
 
 APP = """
 from oncekeeper import App, InDoubt
@@ -43,9 +44,13 @@ MARKER = "xq7-marker-zk3"
 BODY = f'{{"text": "{MARKER}"}}'
 
 
-def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iterable[Path] = ()) -> None:
+def no_file_shows_a_task(
+    folder: Path, options: Sequence[str] = (), others: Iterable[Path] = (), is_remote: bool = False
+) -> None:
     """Runs tasks of all kinds on a new cluster with these options. In between it changes the key, and restarts the
-    cluster. Fails if a task cannot be read then, or if a file of the cluster or in ``others`` shows one."""
+    cluster. Fails if a task cannot be read then, or if a file of the cluster or in ``others`` shows one.
+
+    ``is_remote``: a remote worker, which has no keys, runs the tasks."""
 
     environment = {"ONCEKEEPER_CHECK_WAIT_MS": "0"}  # a check that fails is not asked again
 
@@ -68,8 +73,10 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
     (folder / "secret.py").write_text(APP)
     old = call("keys", "new", "ring")["key"]
     up = "cluster", "up", "--detach"
-    call(*up, "--nodes", "1", "--app", "secret:app", "--keys", "file:ring", *options)
-    try:
+    call(*up, "--nodes", "1", *place_options("secret:app", is_remote), "--keys", "file:ring", *options)
+    with ExitStack() as stack:
+        stack.callback(call, "cluster", "down")
+        stack.enter_context(remote_workers(folder, "secret:app", int(is_remote)))
         call("schedule", "put", "often", "--handler", "secret.echo", "--every", "1s", "--body", BODY)
         first, failed = submit("echo"), submit("fail")
         submit("echo", "--key", MARKER)
@@ -105,8 +112,6 @@ def no_file_shows_a_task(folder: Path, options: Sequence[str] = (), others: Iter
         call("task", "retry", failed)
         eventually("the dead letter runs again", lambda: len(shown(failed)["attempts"]) == 2)
         assert call("schedule", "list")["schedules"][0]["body"] == {"text": MARKER}
-    finally:
-        call("cluster", "down")
     for place in (folder / "oncekeeper-data", *others):
         files = dict(_files(place))
         assert any(b"secret.echo" in content for content in files.values()), (
