@@ -11,15 +11,17 @@ under a new one.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, assert_never
 
 import msgspec
 
 from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.node.agent.first_link import first_link
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
 from oncekeeper.node.pools.events import PoolEvent, Printed, log_event
@@ -31,6 +33,8 @@ _log = logging.getLogger("oncekeeper.worker")
 
 ANSWER_S: Final = 5.0
 """How long a node may take to accept a worker that has no lease."""
+TRIES: Final = 6
+"""How many connections a worker begins while it waits for the first of them."""
 PAUSE_S, PAUSE_S_MAX = 0.05, 2.0
 SETTLE_S_MAX: Final = 5.0
 """How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
@@ -163,10 +167,11 @@ class Agent:
 
     async def _stay_connected(self) -> None:
         turn, pause_s = self._random.randrange(len(self._connects)), 0.0
+        connects = itertools.islice(itertools.cycle(self._connects), turn, None)
         while True:
             began_ms = self._clock_ms()
             try:
-                await self._serve(self._connects[turn % len(self._connects)])
+                await self._serve(connects)
             except (LinkBroken, TimeoutError) as error:
                 self._tell(str(error) or "the node has not answered in time")
             if self._has_lapsed:
@@ -177,12 +182,11 @@ class Agent:
                 PAUSE_S if is_steady else min(PAUSE_S_MAX, self._answer_s / 4, max(PAUSE_S, 1.5 * pause_s))
             )
             await asyncio.sleep(pause_s * self._random.random())
-            turn += 1
 
     @property
     def _answer_s(self) -> float:
-        """How long to wait for a node. Within one lease there must be time to notice one that is silent, to come
-        to it again through a load balancer, and to try another."""
+        """How long to wait for a node. Within one lease there must be time to notice one that is silent, and to
+        try others."""
         return self._lease_ms / 5000 if self._clock_ms() < self._deadline_ms else ANSWER_S
 
     def _tell(self, trouble: str) -> None:
@@ -190,9 +194,9 @@ class Agent:
             _log.warning("no connection to the cluster, trying again: %s", trouble)
         self._trouble = trouble
 
-    async def _serve(self, connect: Callable[[], Awaitable[Link]]) -> None:
+    async def _serve(self, connects: Iterator[Callable[[], Awaitable[Link]]]) -> None:
         async with asyncio.timeout(self._answer_s):
-            link = await connect()
+            link = await first_link(connects, self._answer_s / TRIES)
         async with LinkChannel(link, _from_gateway) as channel:
             await self._is_loaded.wait()
             pinging = None
