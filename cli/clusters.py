@@ -42,7 +42,7 @@ from oncekeeper.cli.starting import (
 )
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.__main__ import parse_flags
-from oncekeeper.node.cluster.config import SETTINGS, load_with_origins
+from oncekeeper.node.cluster.config import SETTINGS, load_config, load_with_origins
 from oncekeeper.node.cluster.config import show as shown
 from oncekeeper.node.cluster.directory import ClusterDirectory, open_cluster, refuse_taken_ports
 from oncekeeper.node.cluster.incarnation import Incarnations
@@ -192,6 +192,8 @@ def restart(
     restart_groups(cluster, groups, timeout, ignore if json else say)
     if json:
         print_json({"dir": str(cluster.dir), "restarted": list(cluster.here)})
+    elif any(load_config(cluster.config_path(node)).coordinate_only for node in cluster.here):
+        note("these nodes run no application: for new code, start new remote workers, and stop the old ones")
 
 
 @cluster_app.command("upgrade")

@@ -65,8 +65,8 @@ def deploy(
     if shows:
         _show(api, json)
         return
-    private = read_signing_key(key)
     wanted, former = _next(api, back=back)
+    private = read_signing_key(key)
     contents = dict(wheels_of(wheels or ()))
     if not back:
         wanted = replace(wanted, wheels=tuple(contents))

@@ -27,6 +27,10 @@ def iso_text(typed: str) -> str:
     return text[:-3].rstrip() + "Z" if text.upper().endswith("UTC") else text
 
 
+NewHandlerOption = Annotated[
+    bool,
+    Option("--new", help="No remote worker has the handler yet: let its tasks wait. Name their --queue."),
+]
 JsonOption = Annotated[bool, Option("--json", help="Exactly one JSON document on standard output.")]
 ClusterOption = Annotated[
     str | None,

@@ -43,6 +43,7 @@ GROUPS = {
         "errors": ("status:errors", "Show why tasks failed, grouped by cause."),
         "logs": ("logs:logs", "Show the logs of this machine's nodes and their handlers."),
         "handlers": ("queues:list_handlers", "List the handlers, and whether their tasks are short or long."),
+        "workers": ("status:workers", "List the remote workers, with their code and load."),
         "nodes": ("status:nodes", "List the nodes, with their roles, addresses and problems."),
     },
     "Operate a cluster": {

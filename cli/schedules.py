@@ -9,7 +9,7 @@ from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect, quoted
-from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, silence_text, tell
 from oncekeeper.cli.submit import body_of, duration_ms
 from oncekeeper.message.times import duration_text
@@ -36,6 +36,7 @@ def put(
     ] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
     catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
+    new: NewHandlerOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -53,6 +54,7 @@ def put(
         "catch_up": catch_up.value,
         "tz": tz,
         "queue": queue,
+        "is_new": new or None,
         "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
     }
     wanted = {field: value for field, value in wanted.items() if value is not None}

@@ -1,4 +1,4 @@
-"""`nodes`, `attention`, `errors`, `status` and `wait`."""
+"""`nodes`, `workers`, `attention`, `errors`, `status` and `wait`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from oncekeeper.cli.output import (
 )
 from oncekeeper.message.times import duration_text
 from oncekeeper.node.telemetry.stall import WAY_OUT, Stall, told
-from oncekeeper.text.words import counted, counted_in, state_name
+from oncekeeper.text.cutting import listed
+from oncekeeper.text.words import counted, counted_in, span_text, state_name
 
 STATES = ("waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled")
 UNFINISHED = ("waiting", "delayed", "running")
@@ -64,12 +65,51 @@ def print_nodes(rows: Sequence[dict[str, Any]]) -> None:
         columns.insert(-1, "code")
         cells = [(*cell[:-1], row.get("code"), cell[-1]) for cell, row in zip(cells, rows, strict=True)]
     print_table(columns, cells)
+    if names := [row["node"] for row in rows if row.get("coordinate_only")]:
+        note(f"{', '.join(names)}: remote workers run the tasks; to list them: oncekeeper workers")
     known = {row["node"]: row.get("ledger_version_known", 1) for row in rows if row.get("up")}
     version = max((row.get("ledger_version", 1) for row in rows if row.get("up")), default=0)
     if known and version < max(known.values()):
         behind = [row["node"] for row in rows if known.get(row["node"], 0) <= version]
         if behind:  # otherwise the leader raises the version within seconds
             note(f"the ledger has version {version}: version {version + 1} waits for {' and '.join(behind)}")
+
+
+def workers(cluster: ClusterOption = None, json: JsonOption = False) -> None:
+    answer = connect(cluster).get("/v1/workers")
+    if json:
+        print_json(answer)
+        return
+    if rows := answer["workers"]:
+        columns = ("worker", "state", "running#", "queues", "code", "release", "since", "node")
+        print_table(columns, map(_worker_cells, rows))
+    for text in _of_workers(answer["summary"]):
+        note(text)
+    if answer["stale"]:
+        note("no quorum: this is what one node knew last")
+
+
+def _worker_cells(row: dict[str, Any]) -> tuple[object, ...]:
+    state, running = row["state"], f"{row['running']:,}"
+    if state == "working":
+        running += f" of {row['slots']:,}"
+    elif row["gateway"] is None:
+        state += f", lease ends in {span_text(row['lease_left_ms'])}"
+    queues, since = ", ".join(row["queues"]) or "all", f"{span_text(row['since_ms_ago'])} ago"
+    return row["name"], state, running, queues, row["code"], row["release"], since, row["gateway"]
+
+
+def _of_workers(summary: dict[str, Any]) -> Iterator[str]:
+    states = [state for state in ("working", "draining", "out_of_reach") if summary[state]]
+    if not states:
+        yield "no remote worker is connected"
+        return
+    counts = ", ".join(f"{summary[state]:,} {state.replace('_', ' ')}" for state in states)
+    yield f"remote workers: {counts}; {counted(summary['running'], 'task')}, {counted(summary['slots'], 'slot')}"
+    versions = [
+        f"{each['code']} (release {each['release']}) on {each['workers']:,}" for each in summary["versions"]
+    ]
+    yield f"their code{', the newest first' * (len(versions) > 1)}: {listed(versions, 4)}"
 
 
 def attention(cluster: ClusterOption = None, json: JsonOption = False) -> None:
@@ -148,6 +188,8 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
         yield "the numbers of waiting and delayed tasks are estimates"
     if answer.get("dependent"):
         yield f"{counted(answer['dependent'], 'waiting task comes', 'waiting tasks come')} after other tasks"
+    if answer.get("remote_workers"):
+        yield from _of_workers(answer["remote_workers"])
     yield from _stuck(answer)
     for row in answer["nodes"]:
         if row.get("lacks"):

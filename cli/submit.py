@@ -18,7 +18,7 @@ from typer import Argument, Option
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, Unanswered, connect
 from oncekeeper.cli.changed_code import note_changed_code
-from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text, seconds
+from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption, iso_text, seconds
 from oncekeeper.cli.output import DONE, UNKNOWN, BadUsage, CliError, note, print_json
 from oncekeeper.cli.results import wait_for_results
 from oncekeeper.cli.status import progress
@@ -80,6 +80,7 @@ def submit(
         float | None,
         Option(parser=seconds, help="With --wait: stop waiting after this time. The task goes on."),
     ] = None,
+    new: NewHandlerOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
@@ -109,7 +110,7 @@ def submit(
             total, tasks = _file_tasks(stack, file, common)
         shown = not json and total > BATCH_TASKS
         api = connect(cluster)
-        ids, duplicates, past = _submit_all(api, tasks, total, first_id, shown)
+        ids, duplicates, past = _submit_all(api, tasks, total, first_id, shown, new)
     submitted = {"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {})
     if not json:
         if past:
@@ -206,7 +207,7 @@ def _file_tasks(stack: ExitStack, file: Path, common: dict[str, Any]) -> tuple[i
 
 
 def _submit_all(
-    api: Api, tasks: Iterator[Placed], total: int, first_id: int | None, shown: bool
+    api: Api, tasks: Iterator[Placed], total: int, first_id: int | None, shown: bool, is_new: bool = False
 ) -> tuple[list[str], int, int]:
     given = None if first_id is None else count_up(first_id)
     ids: list[str] = []
@@ -215,7 +216,7 @@ def _submit_all(
         for batch in _batches(tasks):
             lines = _numbered(api, [task for _, task in batch], given)
             try:
-                answer = api.post_lines("/v1/tasks", lines)
+                answer = api.post_lines("/v1/tasks" + "?is_new=1" * is_new, lines)
             except CliError as refused:
                 is_unknown = isinstance(refused, Unanswered) and refused.maybe
                 error = _unknown(refused, batch) if is_unknown else _in_place(refused, batch)

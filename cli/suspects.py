@@ -55,6 +55,8 @@ def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     reason = row["reason"] or "no reason was given"
     is_usual = reason.startswith("the handler asks for a person")
     waits_for = "evidence" if not row["held"] else "a person" if is_usual else f"a person: {reason}"
+    if not row["held"] and row.get("lacks_worker"):
+        waits_for = "a worker for its check"
     since = f"{span_text(row['since_ms_ago'])} ago"
     return (
         row["id"],

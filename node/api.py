@@ -35,6 +35,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Members, MembersChange
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes, Part, Work
+from oncekeeper.worker.remote_messages import ToldProgress
 
 if TYPE_CHECKING:
     from oncekeeper.node.history.postgres import HistoryDatabase  # it needs psycopg
@@ -94,6 +95,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     fence_margin_ms: int
     host: str = ""  # the name of its machine
     log_keep_ms: int = 86_400_000
+    coordinate_only: bool = False
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):
@@ -148,6 +150,14 @@ class LocalStatus(msgspec.Struct, frozen=True, kw_only=True):
     stalls: tuple[Stall, ...] = ()  # tasks that will not move without a person, as of its last look
     outbox: int | None = 0  # rows in the outbox at least; None: not known. A busy node does not look.
     last_index: int = 0  # of its Raft journal; at most 1 if the node has never had a ledger
+
+
+class ReachedWorker(msgspec.Struct, frozen=True):
+    """What a node knows of a remote worker beside its lease."""
+
+    gateway: str
+    slots: int
+    is_draining: bool
 
 
 class FlowStatus(msgspec.Struct, frozen=True):
@@ -369,6 +379,18 @@ class NodeApi(LedgerAndLog, Protocol):
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         """Returns the progress that a task on this node has reported, if any."""
+        ...
+
+    def reached_workers(self) -> Mapping[int, ReachedWorker]:
+        """Returns the remote workers that this node reaches, by their leases."""
+        ...
+
+    def lacks_worker(self, queue: str, handler: str) -> str:
+        """Returns why no remote worker can get such a task now; "" if one can, or if none is needed."""
+        ...
+
+    async def remote_progress(self, task_id: TaskId) -> ToldProgress | None:
+        """Asks the remote worker that runs the task. Returns None if there is none, or if it does not answer."""
         ...
 
     def claimed_ms(self, task_id: TaskId) -> int:

@@ -66,6 +66,9 @@ class LocalNodeApi:
         self.wait_settled = node.settled.wait
         self.claimed_ms = node.coordinator.claimed_ms
         self.gateway = node.runners.gateway
+        self.reached_workers = node.runners.reached
+        self.lacks_worker = node.runners.lacks_worker
+        self.remote_progress = node.runners.remote.progress
         self.check = node.runners.check
         self.printed = node.outputs.of
         shared = SharedSubmits(self._validate, self._store)
@@ -77,6 +80,7 @@ class LocalNodeApi:
             node.runners.at_work,
             node.config.stall_ms,
             self.look_at_outbox,
+            self.lacks_worker,
         )
 
     @property
@@ -100,6 +104,7 @@ class LocalNodeApi:
             fence_margin_ms=config.fence_margin_ms,
             host=socket.gethostname(),
             log_keep_ms=config.log_keep_ms,
+            coordinate_only=config.coordinate_only,
         )
 
     @property

@@ -77,7 +77,7 @@ from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.parent import submitter
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut
-from oncekeeper.text.hints import not_registered
+from oncekeeper.text.hints import NEW_WORKER, not_registered
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
@@ -94,6 +94,7 @@ CONNECT_TIMEOUT_S = 1.0
 # random ids instead.
 IDS_TIMEOUT_S = 1.0
 _IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
+_FIRST_WORKER_LOOK_S = 0.2
 _QUEUES_S = 60.0  # the handlers' queues are asked for again after so long, because applications change
 
 # All other methods reach the cluster through these.
@@ -358,9 +359,12 @@ class Client(TaskQueries, OwnedWrites):
         fork_safety.check()
         check_options(handler, "default", 0, None)
         if handler not in self._queues or time.monotonic() > self._queues_until:
-            answer = self.request("GET", "/v1/handlers")
+            answer = self._handlers()
             self._queues = {str(each["name"]): str(each["queue"]) for each in answer["handlers"]}
             self._queues_until = time.monotonic() + _QUEUES_S
+            if answer.get("coordinate_only") and handler not in self._queues:
+                remedy = f"{NEW_WORKER}, or name its queue."
+                raise InvalidTask("handler", not_registered(handler, self._queues, remedy))
             if not answer["app"] and handler not in self._queues:
                 return "default"  # that node runs no application, so it does not know the handlers
             if not self._queues:
@@ -368,6 +372,20 @@ class Client(TaskQueries, OwnedWrites):
         if handler not in self._queues:
             raise InvalidTask("handler", not_registered(handler, self._queues))
         return self._queues[handler]
+
+    def _handlers(self) -> dict[str, Any]:
+        """Asks a node for the handlers. Waits for a while if the cluster's first remote worker has not come yet."""
+        deadline = time.monotonic() + self._timeout_s
+        while not (answer := self.request("GET", "/v1/handlers"))["handlers"] and answer.get(
+            "coordinate_only"
+        ):
+            if time.monotonic() > deadline:
+                raise ClusterUnreachable(
+                    "no remote worker has ever connected, so the handler's queue is not known: start a worker, "
+                    "or name the queue"
+                )
+            time.sleep(_FIRST_WORKER_LOOK_S)
+        return answer
 
     def send(self, handler: str, bodies: Sequence[bytes], **options: Any) -> Ids:
         """Like ``store``, but returns only the ids."""

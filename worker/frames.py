@@ -83,6 +83,7 @@ class WorkerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     processes: Annotated[int, Meta(ge=0, le=PROCESSES_MAX)] = (
         0  # for isolated handlers; 0: as the node is set
     )
+    source: str = ""  # in a remote worker: a digest of the application (worker/source_digest.py)
 
 
 class ReportFrame(msgspec.Struct, frozen=True, array_like=True, tag="reported"):

@@ -75,6 +75,7 @@ from oncekeeper.worker.setup import (
     task_context,
     with_own_app_context,
 )
+from oncekeeper.worker.source_digest import source_digest
 from oncekeeper.worker.work_journal import WorkerJournal
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -335,7 +336,12 @@ def main(text: str) -> None:
     gc.collect()
     gc.freeze()
     infos = tuple(calls.info for calls in handlers.values())
-    sock.sendall(encode(WorkerHello(os.getpid(), infos, threads=threads, processes=app.processes or 0)))
+    modules = [spec.app_ref.partition(":")[0]]
+    modules += (getattr(each.function, "__module__", "") for each in app.handlers.values())
+    source = (
+        source_digest(spec.app_dir, filter(None, modules)) if spec.is_remote and spec.kind == "io" else ""
+    )
+    sock.sendall(encode(WorkerHello(os.getpid(), infos, "", threads, app.processes or 0, source)))
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()

@@ -85,6 +85,7 @@ class Enlistment(msgspec.Struct, frozen=True, array_like=True):
     rooms: Rooms
     former: Statement | None = None  # of the lease that it has lost
     replaces_app: bool = False
+    source: Annotated[str, Meta(max_length=64)] = ""  # see worker/source_digest.py
 
 
 class LeasePing(_Message, frozen=True):
@@ -180,7 +181,11 @@ class AskOutbox(_Message, frozen=True):
     number: int
 
 
-NodeSays = RunWork | Ask | StopTask | AskProgress | AskOutbox
+class AskAtWork(_Message, frozen=True):
+    """Asks which of the worker's tasks seem to hang."""
+
+
+NodeSays = RunWork | Ask | AskAtWork | StopTask | AskProgress | AskOutbox
 
 
 class Reports(_Message, frozen=True):
@@ -204,6 +209,7 @@ class ToldProgress(_Message, frozen=True):
 
     number: int
     progress: TaskProgress | None
+    held_ms: Number | None = None  # for how long the worker has had the task; None: it does not run there
 
 
 class ToldOutbox(_Message, frozen=True):
@@ -213,4 +219,8 @@ class ToldOutbox(_Message, frozen=True):
     found: OutboxLook | None  # None: the application has no outbox
 
 
-WorkerSays = ToldOutbox | Reports | Followed | Output | ToldProgress
+class ToldAtWork(_Message, frozen=True):
+    at_work: msgspec.Raw  # an AtWork of node/pools/events.py
+
+
+WorkerSays = ToldOutbox | Reports | ToldAtWork | Followed | Output | ToldProgress

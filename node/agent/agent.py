@@ -240,6 +240,7 @@ class Agent:
             self._rooms,
             self._former,
             settings.replaces_app,
+            self.pools.source,
         )
         channel.send(r.Greeting(r.PROTOCOL, settings.release, packed(hello)))
         return now_ms
@@ -345,11 +346,14 @@ class Agent:
             case r.StopTask(task_id):
                 self.pools.stop_task(task_id)
             case r.AskProgress(number, task_id):
-                self._say(node, r.ToldProgress(number, self.pools.progress(task_id)))
+                held_ms = self._held.held_ms(task_id, self._clock_ms())
+                self._say(node, r.ToldProgress(number, self.pools.progress(task_id), held_ms))
             case r.AskOutbox(number):
                 if (earlier := self._looks.get(node)) is not None:
                     earlier.cancel()
                 self._looks[node] = asyncio.ensure_future(self._tell_of_outbox(node, number))
+            case r.AskAtWork():
+                self._say(node, r.ToldAtWork(packed(self.pools.at_work())))
             case _:
                 assert_never(message)
 
@@ -363,7 +367,7 @@ class Agent:
             part = Part(0, len(run.work.bodies), Ended.NOT_STARTED, None, why)
             self._say(node, r.Reports(run.session, (Report(run.work.number, (part,), 0, 0, 0, 0),)))
         else:
-            self.pools.submit(self._held.take(node, run))
+            self.pools.submit(self._held.take(node, run, self._clock_ms()))
 
     def _refusal(self, run: r.RunWork) -> str:
         if self._clock_ms() >= self._deadline_ms:

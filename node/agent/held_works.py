@@ -41,6 +41,7 @@ class _Held(msgspec.Struct, eq=False):
     long_lane: str  # "": its tasks are short, or no runs
     follower: Follower
     left: int
+    got_ms: int
     ends: list[Report] = []
     moved: dict[int, tuple[Follower, int]] = {}
     """The positions for which another node has asked, each with its position in that node's Work."""
@@ -67,13 +68,12 @@ class HeldWorks:
         """False if this worker may have said of these tasks that it has never got them."""
         return work.mode is not Mode.RUN or work.fence > self._refused_up_to
 
-    def take(self, node: str, run: RunWork) -> Work:
+    def take(self, node: str, run: RunWork, now_ms: int = 0) -> Work:
         """Returns the Work for the pools. It has a number of our own, because those of two nodes may be equal."""
         work, is_run = run.work, run.work.mode is Mode.RUN
         follower = Follower(node, run.session, work.number)
-        held = _Held(
-            work.ids, work.fence, run.lane if is_run and work.is_long else "", follower, len(work.bodies)
-        )
+        long_lane = run.lane if is_run and work.is_long else ""
+        held = _Held(work.ids, work.fence, long_lane, follower, len(work.bodies), now_ms)
         if is_run:
             self._claims.setdefault(work.fence, []).append(held)
         if held.long_lane:
@@ -94,6 +94,11 @@ class HeldWorks:
         if not held.moved:
             return ((held.follower, replace(report, number=held.follower.number)),)
         return list(_one_by_one(held, report))
+
+    def held_ms(self, task_id: TaskId, now_ms: int) -> int | None:
+        """Returns how long ago the task's last claim came; None if it is not here."""
+        helds = (held for some in self._claims.values() for held in some if task_id in iter(held.ids))
+        return min((now_ms - held.got_ms for held in helds), default=None)
 
     def follower_of(self, fence: int) -> Follower | None:
         """Returns the node that has last asked for tasks of this claim."""

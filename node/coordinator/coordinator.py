@@ -233,6 +233,10 @@ class Coordinator:
         """The queues of tasks that this node has read, and that no live node serves."""
         return self._state.forwarding.unserved
 
+    def has_busy_worker(self, queue: str, handler: str) -> bool:
+        """Whether such tasks may be waiting for a remote worker that has other tasks."""
+        return self._state.fleet.is_at_work(queue, handler)
+
     def where(self, task_id: TaskId) -> str:
         """Returns what this node does with an open task now, as the end of a sentence; "" if it has not read it.
 

@@ -104,6 +104,14 @@ class Fleet:
     def serves(self, queue: str) -> bool:
         return any(group.serves(queue) for group in self._groups.values())
 
+    def is_at_work(self, queue: str, handler: str) -> bool:
+        """Whether a worker that takes such tasks has tasks of any node."""
+        workers = (self.workers.get(lease) for lease, _, _ in self._used)
+        return any(
+            each is not None and handler in each.takes and (not each.queues or queue in each.queues)
+            for each in workers
+        )
+
     def others_use(self, node: str, load: NodeLoad) -> None:
         before = self._others.get(node, NodeLoad()).parts
         self._others[node] = load

@@ -33,7 +33,8 @@ class OtherNodes:
     """Whether code that is about to be deployed here has the handler."""
     _own: Callable[[], Mapping[str, HandlerInfo]]
     _may_come: Callable[[str], bool] = lambda handler: False
-    """Whether the next remote worker may have the handler."""
+    """Whether the next remote worker may have the handler. If its tasks wait for long, node/operations/stalls.py
+    tells people."""
 
     async def have(self, handlers: frozenset[str]) -> dict[str, bool | None]:
         """Returns for each handler whether another node has it; None if no node that answered has it,
@@ -46,17 +47,10 @@ class OtherNodes:
         return {
             handler: self._noted(handler, self._having(handler, known))
             or self._is_expected(handler)
-            or self._awaits_worker(handler)
+            or self._may_come(handler)
             or absent
             for handler in handlers
         }
-
-    def _awaits_worker(self, handler: str) -> bool:
-        if is_awaited := self._may_come(handler):
-            self._notes[waits_note(handler)] = (
-                f"tasks of {handler!r} wait: no worker has declared this handler"
-            )
-        return is_awaited
 
     def _having(self, handler: str, known: Mapping[str, Mapping[str, str]]) -> list[str]:
         own = self._own().get(handler)

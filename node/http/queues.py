@@ -110,6 +110,7 @@ else:
 class HandlersAnswer(msgspec.Struct):
     app: str
     handlers: list[HandlerRow]
+    coordinate_only: bool = False  # then the handlers are those that remote workers have declared
 
 
 async def get_handlers(node: NodeApi) -> HandlersAnswer:
@@ -121,7 +122,7 @@ async def get_handlers(node: NodeApi) -> HandlersAnswer:
         shown = Learned(learned.kind, learned.length) if learned is not None else None
         declared = {field: value for field, value in asdict(info).items() if field not in _OF_THE_APP}
         rows.append(HandlerRow(**declared, learned=shown, measured=measured[name]))
-    return HandlersAnswer(node.identity.app, rows)
+    return HandlersAnswer(node.identity.app, rows, node.identity.coordinate_only)
 
 
 # --- partitions that wait ------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from oncekeeper.node.api import (
 from oncekeeper.node.http.requests import REFUSED, LocalQuery, Query
 from oncekeeper.node.operations.node_rows import NodeRow, NodesAnswer, all_nodes, this_node
 from oncekeeper.node.operations.status import StatusAnswer, cluster_status, own_report
+from oncekeeper.node.operations.workers import WorkersAnswer, list_workers
 
 
 async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalStatus:
@@ -56,6 +57,15 @@ async def get_nodes(node: NodeApi, request: web.Request) -> NodesAnswer:
     what the ledger holds of each live node.
     """
     return await all_nodes(node, request.app[REFUSED])
+
+
+async def get_workers(node: NodeApi) -> WorkersAnswer:
+    """All remote workers
+
+    A worker is listed while it has a lease. `draining`: it takes no more tasks. `out of reach`: this node has no
+    connection to it, and its tasks are in doubt if its lease lapses.
+    """
+    return await list_workers(node)
 
 
 class HealthAnswer(msgspec.Struct):

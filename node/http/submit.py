@@ -90,6 +90,9 @@ class SubmitQuery(Query):
     together: Annotated[
         bool, Meta(description="refuse the tasks if the log cannot store all or none (Kafka cannot)")
     ] = False
+    is_new: Annotated[
+        bool, Meta(description="take tasks of handlers that no remote worker has declared yet; they wait")
+    ] = False
 
 
 class Origin(NamedTuple):
@@ -120,7 +123,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
         request, BODY_BYTES_MAX, lambda some: asyncio.to_thread(_check_count, request.content_type, some)
     )
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
-    work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin)
+    work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
     try:
         return await (request.app[ROUNDS].run(work) if len(raw) <= SMALL_BYTES else work())
     except ApiError as error:
@@ -130,7 +133,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
 
 
 async def submit_body(
-    node: NodeApi, blocks: IdBlocks, raw: bytes, content_type: str, origin: Origin
+    node: NodeApi, blocks: IdBlocks, raw: bytes, content_type: str, origin: Origin, is_new: bool = False
 ) -> SubmitAnswer:
     queues = {name: info.queue for name, info in node.handlers.items()}
     if len(raw) > PARSED_HERE_BYTES:
@@ -139,7 +142,7 @@ async def submit_body(
         messages, bulk = read_messages(raw, content_type, origin, queues)
     now_ms = wall_ms()
     past = sum(0 < message.due_ms <= now_ms for message in messages)
-    ids, duplicates = await submit(node, blocks, messages, bulk=bulk)
+    ids, duplicates = await submit(node, blocks, messages, bulk=bulk, is_new=is_new)
     return SubmitAnswer(id_texts(ids), duplicates, past or UNSET)
 
 

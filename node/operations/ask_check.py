@@ -95,4 +95,7 @@ def _why_not(node: NodeApi, standing: TaskState, fence: int, batch: TaskBatch | 
     info = node.handlers.get(batch.handler)
     if info is None:
         return f"handler={batch.handler!r} is not registered by the application"
-    return "" if info.on_doubt == "check" else f"{batch.handler} has no check"
+    if info.on_doubt != "check":
+        return f"{batch.handler} has no check"
+    lack = node.lacks_worker(batch.queue, batch.handler)
+    return lack and f"its check cannot be asked. {lack}"

@@ -11,14 +11,15 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import NodeApi, ask_all
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.ledger import TaskState
+from oncekeeper.text.words import is_worker, named
 
 ASKED_MAX = 200
 """Ids of one request. They must fit into its first line."""
 
 _LOST = {
-    "lapsed": "node {} was lost, or cut off from the others, while it had the task",
-    "replaced": "node {} was restarted while it had the task",
-    "left": "node {} left the cluster while it had the task",
+    "lapsed": "{} was lost, or cut off from the others, while it had the task",
+    "replaced": "{} was restarted while it had the task",
+    "left": "{} left the cluster while it had the task",
 }
 
 
@@ -68,6 +69,7 @@ def doubt_of(standing: TaskState, attempts: Iterable[Attempt]) -> str:
     if standing.state != "suspect":
         return ""
     if standing.why in _LOST:
-        return _LOST[standing.why].format(standing.node)
+        return _LOST[standing.why].format(named(standing.node))
     errors = (attempt.error for attempt in attempts if attempt.fence == standing.fence and attempt.error)
-    return next(errors, f"its worker on node {standing.node} was lost, or its handler raised InDoubt")
+    process = "process" if is_worker(standing.node) else "worker"
+    return next(errors, f"its {process} on {named(standing.node)} was lost, or its handler raised InDoubt")

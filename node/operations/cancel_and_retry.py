@@ -49,6 +49,7 @@ from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter,
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
+from oncekeeper.text.words import is_worker
 from oncekeeper.worker.messages import HandlerInfo
 
 PROPOSE_MS = 5000
@@ -227,7 +228,9 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
     else:
         return "cancelled"
     holder = node.ledger.describe(task_id).node
-    if holder and holder != node.identity.node:
+    if (
+        holder and holder != node.identity.node and not is_worker(holder)
+    ):  # every node reaches a remote worker
         return await _stop_there(node, holder, task_id, by)
     node.stop(task_id)
     await node.wait_settled(task_id, STOP_MS)

@@ -43,6 +43,7 @@ class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     ttr_ms: int = 0
     catch_up: str = "latest"
     revision: Revision = None
+    is_new: bool = False  # a remote worker may bring the handler later
 
 
 def find(node: NodeApi, name: str) -> Schedule:
@@ -203,7 +204,9 @@ async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timeta
         raise ApiError(400, str(error), error.field) from None
     # Check handler and body now. Otherwise the error would only show when the schedule fires for the first time.
     await check_messages(
-        node, [Message(handler=wanted.handler, body=body, queue=queue, ttr_ms=wanted.ttr_ms)]
+        node,
+        [Message(handler=wanted.handler, body=body, queue=queue, ttr_ms=wanted.ttr_ms)],
+        is_new=wanted.is_new,
     )
     sealed = _sealed(node, name, body)
     return Timetable(line, zone, wanted.handler, queue, sealed, wanted.ttr_ms, catch_up)

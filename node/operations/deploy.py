@@ -71,6 +71,13 @@ async def run_code(node: NodeApi, signed: Signed, local: bool) -> DeployedCode:
 
 
 def deploys_of(node: NodeApi) -> Deploys:
+    if node.identity.coordinate_only:
+        raise ApiError(
+            409,
+            "these nodes only coordinate, and run no code: start remote workers with the new code, and then stop "
+            "the old ones",
+            "coordinate_only",
+        )
     if node.deploys is None:
         raise ApiError(
             409,

@@ -188,6 +188,8 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     )
     places, parked, committed, stored_ms = where
     attempts, events = _united([history, *histories, old])
+    # The worker knows more than the node that follows the task, which may have changed or be down.
+    told = await node.remote_progress(task_id)
     # Read the ledger last. Then its state is never older than what the nodes have answered.
     standing = node.ledger.describe(task_id)
     batch = places[0].batch if places else message_of(parked)
@@ -215,6 +217,10 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     before = None
     if state in ("waiting", "delayed") and batch is not None and batch.after:
         before = await _awaited(node, batch)
+    progress = next((each.progress for each in (history, *histories) if each.progress), None)
+    claimed_ms = max(each.claimed_ms for each in (history, *histories))
+    if told is not None and told.held_ms is not None:
+        progress, claimed_ms = told.progress, max(1, wall_ms() - told.held_ms)
     return why.Facts(
         id=task_id,
         batch=batch,
@@ -249,11 +255,14 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         stale=not is_fresh,
         now_ms=wall_ms(),
         faults=faults_of(silent),
-        claimed_ms=max(each.claimed_ms for each in (history, *histories)),
+        claimed_ms=claimed_ms,
         limits=limits_of(node.ledger, batch.queue, handler)
         if batch is not None and state == "waiting"
         else (),
-        progress=next((each.progress for each in (history, *histories) if each.progress), None),
+        progress=progress,
+        lacks_worker=node.lacks_worker(batch.queue, handler) if batch is not None else "",
+        is_out_of_reach=standing.session in node.ledger.leases
+        and standing.session not in node.reached_workers(),
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from typing import Any
 
 from oncekeeper.errors import LogUnusable
@@ -18,6 +19,7 @@ from oncekeeper.node.operations.backlog import backlogs, positions_of, total
 from oncekeeper.node.operations.disks import disks
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.served_queues import unserved_queues
+from oncekeeper.node.operations.workers import worker_rows
 from oncekeeper.node.pools.events import KILLED_FOR, HandlerStats, Histogram
 from oncekeeper.node.telemetry.metrics import Found
 from oncekeeper.node.telemetry.stall import CAUSES
@@ -46,6 +48,7 @@ async def gather(node: NodeApi) -> Found:
         },
         **_of_ledger(node, now_ms),
         **_of_node(node, status),
+        **_of_remote_workers(node, status),
         "disk_free_bytes": {use: free for use, (free, _) in found.items()},
         "disk_size_bytes": {use: size for use, (_, size) in found.items()},
     }
@@ -88,6 +91,19 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
             counts.queue(name): int(name in unserved) for name in sorted(queues.union(unserved))
         },
     }
+
+
+def _of_remote_workers(node: NodeApi, status: LocalStatus) -> Found:
+    """Only one node counts each worker. No label names a worker or its host, because each new one would add series
+    to Prometheus."""
+    workers, slots, tasks = (Counter[tuple[str, str, str]]() for _ in range(3))
+    for row in worker_rows(node):
+        if row.gateway == status.node or (row.gateway is None and status.role == "leader"):
+            labels = row.state.replace(" ", "_"), row.release, row.code
+            workers[labels] += 1
+            slots[labels] += row.slots
+            tasks[labels] += row.running
+    return {"remote_workers": workers, "remote_worker_slots": slots, "remote_worker_tasks": tasks}
 
 
 def _of_ledger(node: NodeApi, now_ms: int) -> Found:

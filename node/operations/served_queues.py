@@ -23,11 +23,14 @@ def unknown_queue(served: Set[str], handlers: Mapping[str, HandlerInfo]) -> str:
 
 
 def unserved_queues(node: NodeApi, found: Set[str]) -> list[str]:
-    """Returns the queues from which no live node takes tasks.
+    """Returns the queues from which neither a live node nor a remote worker takes tasks.
 
     ``found``: the queues of tasks that wait, as far as nodes have read them. The application need not name them.
     """
     served = node.ledger.served_queues().values()
     if not served or not all(served):
         return []
-    return sorted((declared_queues(node.handlers) | found).difference(*served))
+    remote = {lease.queues for lease in node.ledger.leases.values()}
+    return (
+        sorted((declared_queues(node.handlers) | found).difference(*served, *remote)) if all(remote) else []
+    )

@@ -9,7 +9,8 @@ that a person has ordered.** These good reasons to wait are:
                         reported itself if it has none (node/pools/run_times.py)
     a person's order    the queue is paused, or no node serves it; people are told of both separately
 
-So a backlog is not stuck, however long it is.
+So a backlog is not stuck, however long it is. Tasks without any remote worker are stuck, too, but only after
+``stall_ms``: an autoscaler may be starting the first one.
 
 Tasks that wait for the same thing are a *group*. The watch keeps one task of each group as its *witness*. The
 group has moved if the witness has left it. So the watch adds no cost to running a task, and a look passes once
@@ -40,7 +41,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionV
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.operations.why import limit_in_the_way
-from oncekeeper.node.pools.events import AtWork
+from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.sql.outbox_look import OutboxLook
@@ -67,6 +68,8 @@ _CAUSES = {
 }
 """The cause of a stall in each state. In all other states it is "step"."""
 
+_NEEDS_A_WORKER = frozenset({SliceState.READY, SliceState.ELSEWHERE, SliceState.IN_DOUBT})
+
 _Line = tuple[str, str]
 """A queue and a handler."""
 
@@ -86,6 +89,8 @@ class StallWatch:
     _at_work: Callable[[], AtWork]
     _stall_ms: int
     _look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]] | None = None
+    _lacks_worker: Callable[[str, str], str] = lambda queue, handler: ""
+    """As ``NodeApi.lacks_worker``."""
 
     stalls: tuple[Stall, ...] = field(default=(), init=False)
     """What the last look has found."""
@@ -126,7 +131,7 @@ class StallWatch:
         if not self._stuck_groups:
             return None
         for process in self._at_work().frozen:
-            if task_id in process.tasks and (stall := self._stuck_groups.get(("frozen", process.pid))):
+            if task_id in process.tasks and (stall := self._stuck_groups.get(_frozen_name(process))):
                 return stall
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
         # The example of "ttr" is not stuck: it has ended, or is tried again.
@@ -158,7 +163,9 @@ class StallWatch:
             )
         yield from _of_run_times(at_work)
         for (queue, handler, state), some in alike.items():
-            if state is SliceState.RUNNING:
+            if state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
+                is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
+            elif state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
             elif state is SliceState.READY:
                 is_well = (self._counts.queue(queue), handler) in moved or self._may_wait(some[0], now_ms)
@@ -181,6 +188,8 @@ class StallWatch:
         queue, handler, ledger = piece.batch.queue, piece.batch.handler, self._node.ledger
         if self._is_stopped(queue) or limit_in_the_way(ledger, queue, handler):
             return True
+        if self._coordinator.has_busy_worker(queue, handler):
+            return True
         lane = self._coordinator.lanes.of(piece)
         if not lane.by_queue or handler not in self._coordinator.lanes.handlers:
             return bool(lane.by_queue)
@@ -199,6 +208,8 @@ class StallWatch:
             cause = "program"
         tasks, first = sum(each.count for each in pieces), id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
+        if state in _NEEDS_A_WORKER and (lack := self._lacks_worker(batch.queue, batch.handler)):
+            cause, detail = "no_check" if state is SliceState.IN_DOUBT else "no_worker", lack
         stall = Stall(cause, tasks, (batch.handler,), (batch.queue,), first, detail)
         return _Group(name, (piece.partition, piece.offset), stall)
 
@@ -263,16 +274,21 @@ def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
     )
 
 
+def _frozen_name(process: Frozen) -> Hashable:
+    return "frozen", process.worker, process.pid
+
+
 def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
     for process in at_work.frozen:
         handlers = tuple(sorted({handler for handler, _ in process.suspects}))
         task = id_text(process.suspects[0][1])
         which = f"task {task}" if len(process.suspects) == 1 else f"one of {len(process.suspects):,} tasks"
+        of = f" of worker {process.worker}" if process.worker else ""
         detail = (
-            f"Process {process.pid} stands still, because {process.how}: {which} of {', '.join(handlers)}"
+            f"Process {process.pid}{of} stands still, because {process.how}: {which} of {', '.join(handlers)}"
         )
         stall = Stall("frozen", len(process.tasks), handlers, (), task, detail)
-        yield _Group(("frozen", process.pid), process.turn_ns, stall)
+        yield _Group(_frozen_name(process), process.turn_ns, stall)
     for each in at_work.lengthy:
         task = id_text(each.task)
         detail = f"Task {task} has been running for {span_text(each.running_ms)}"

@@ -45,6 +45,7 @@ from oncekeeper.node.operations.disks import status_with_disks
 from oncekeeper.node.operations.node_rows import NodeRow, node_row
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.operations.texts import State
+from oncekeeper.node.operations.workers import WorkersSummary, has_remote_workers, summary_of, worker_rows
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 
 OUTBOX_S = 0.8
@@ -107,6 +108,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     estimated: bool = False
     """Whether there were too many tasks to count the waiting, delayed and running ones exactly."""
     faults: Faults = {}
+    remote_workers: WorkersSummary | None = None
+    """Null if the cluster has never had any, and needs none."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -188,6 +191,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         outbox=max(filter(None, in_outbox), default=None if None in in_outbox else 0),
         stuck=by_cause(stall for report in reports for stall in report.stalls),
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
+        remote_workers=summary_of(worker_rows(node)) if has_remote_workers(node) else None,
     )  # fmt: skip
 
 

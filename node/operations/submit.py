@@ -24,8 +24,9 @@ from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownA
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
-from oncekeeper.text.hints import not_registered
+from oncekeeper.text.hints import IS_NEW, not_registered
 
 BLOCK_IDS = 4096
 PROPOSE_MS = 5000
@@ -81,13 +82,13 @@ class Submitted(NamedTuple):
 
 
 async def submit(
-    node: NodeApi, blocks: IdBlocks, messages: Sequence[Message], *, bulk: bool = False
+    node: NodeApi, blocks: IdBlocks, messages: Sequence[Message], *, bulk: bool = False, is_new: bool = False
 ) -> Submitted:
     """Checks and stores tasks. Raises ApiError as the module says, or Unavailable.
 
     With ``bulk`` an error names the task too: ``tasks[3].handler`` instead of ``handler``.
     """
-    await check_messages(node, messages, bulk=bulk)
+    await check_messages(node, messages, bulk=bulk, is_new=is_new)
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
         assert only.id is not None
         await _append(node, messages, (only.id,))
@@ -115,9 +116,13 @@ def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
     return node.ledger.describe(message.id).state == "new"
 
 
-async def check_messages(node: NodeApi, messages: Sequence[Message], *, bulk: bool = False) -> None:
-    """Raises ApiError unless the application has the handlers, and these take the bodies."""
-    _check_handlers(node, messages, bulk)
+async def check_messages(
+    node: NodeApi, messages: Sequence[Message], *, bulk: bool = False, is_new: bool = False
+) -> None:
+    """Raises ApiError unless the application has the handlers, and these take the bodies.
+
+    ``is_new``: a handler may be unknown if a remote worker can bring it. Its tasks wait until then."""
+    _check_handlers(node, messages, bulk, is_new)
     await _check_bodies(node, messages, bulk)
 
 
@@ -130,8 +135,17 @@ def wrong_field(at: int, bulk: bool, field: str, rule: str) -> ApiError:
 # --- checks ---------------------------------------------------------------------------------------------------
 
 
-def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
+def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool, is_new: bool) -> None:
     known = node.handlers
+    if has_remote_workers(node):
+        for at, message in enumerate(messages):
+            if message.handler not in known and not is_new:
+                never = (
+                    f"{message.handler!r} is not known, because no remote worker has ever connected. {IS_NEW}"
+                )
+                rule = not_registered(message.handler, known, IS_NEW) if known else never
+                raise wrong_field(at, bulk, "handler", rule)
+        return
     if not known and not node.identity.app:
         return  # this node runs no application; the node that reads the task knows the handlers
     if not known:

@@ -12,16 +12,27 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
-from oncekeeper.node.operations.why import STUCK, Facts, because, by_whom, closing, first_line, waits_for
+from oncekeeper.node.operations.why import (
+    OUT_OF_REACH,
+    STUCK,
+    Facts,
+    because,
+    by_whom,
+    closing,
+    first_line,
+    lacks_check,
+    waits_for,
+)
 from oncekeeper.text.cutting import cut_bytes
-from oncekeeper.text.words import counted, in_state, span_text, with_and
+from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 
 RESULT_BYTES_MAX = 200
 _LOST = {
-    "lapsed": "Node {} was lost, or cut off from the others, while it had the task.",
-    "replaced": "Node {} was restarted while it had the task.",
-    "left": "Node {} stopped while it had the task.",
+    "lapsed": "{} was lost, or cut off from the others, while it had the task.",
+    "replaced": "{} was restarted while it had the task.",
+    "left": "{} stopped while it had the task.",
 }
+_START = "It waits for `oncekeeper worker`; to see the workers: oncekeeper workers"
 _DECIDES = {
     "check": "The handler's check will decide whether it runs again.",
     "rerun": 'It will run again, because the handler has on_doubt="rerun".',
@@ -92,6 +103,8 @@ def _executed(facts: Facts) -> Iterator[str]:
             yield "No node has a record of the run, so its result is not known."
             return
         who = _DECIDED_BY.get(ruling.by) or ruling.by.removeprefix("human:")
+        if ruling.by == "testimony" and any(is_worker(each.node) for each in facts.events[-2:]):
+            who = "the worker's records"
         reason = f": {first_line(ruling.reason)}" if ruling.reason and ruling.by.startswith("human:") else ""
         yield f"It was in doubt, and {who} decided{_ago(facts, ruling.at_ms)} that it counts as executed{reason}."
         return
@@ -100,7 +113,7 @@ def _executed(facts: Facts) -> Iterator[str]:
         if done.started_ms and done.ended_ms
         else ""
     )
-    yield f": it ended{_ago(facts, done.ended_ms)} on node {done.node}{took}"
+    yield f": it ended{_ago(facts, done.ended_ms)} on {named(done.node)}{took}"
     if done.results and done.results[0] != b"null":
         yield f"It returned {cut_bytes(done.results[0], RESULT_BYTES_MAX)}"
     yield f"Note: {first_line(done.error)}." if done.error else _failure(facts)
@@ -108,12 +121,14 @@ def _executed(facts: Facts) -> Iterator[str]:
 
 def _running(facts: Facts) -> Iterator[str]:
     now = facts.standing
-    yield (f" on node {now.node}" if now.node else "") + (f", in attempt {now.attempt}" * (now.attempt > 1))
+    yield (f" on {named(now.node)}" if now.node else "") + (f", in attempt {now.attempt}" * (now.attempt > 1))
     if (progress := facts.progress) is not None:
         total = f" of {progress.total:,.10g}" if progress.total else ""
         note = f": {first_line(progress.note)}" if progress.note else ""
         yield f"Its progress is {progress.done:,.10g}{total}{note}."
-    if stuck := _stuck(facts):
+    if facts.is_out_of_reach:
+        yield OUT_OF_REACH
+    elif stuck := _stuck(facts):
         yield stuck
     elif facts.is_pulled:
         yield "Another program runs it, as soon as that program asks the node for a task."
@@ -129,12 +144,17 @@ def _in_doubt(facts: Facts) -> Iterator[str]:
     if any(each.kind is EventKind.SUSPECTED and first < each.index <= last for each in facts.events[-3:]):
         cause = "The cluster was restored, and does not know whether the task ran before that."
     elif lost is not None and lost.fence == now.fence and lost.error:
-        cause = f"Attempt {lost.attempt} on node {lost.node} has no clear end: {first_line(lost.error)}."
+        cause = f"Attempt {lost.attempt} on {named(lost.node)} has no clear end: {first_line(lost.error)}."
     else:
-        cause = _LOST.get(now.why, "Its attempt on node {} has no clear end.").format(now.node)
+        cause = begun(_LOST.get(now.why, "Its attempt on {} has no clear end.").format(named(now.node)))
     if not now.held_by:
         yield cause
-        yield _DECIDES.get(facts.on_doubt, "The handler's on_doubt will decide whether it runs again.")
+        if lacks_check(facts):
+            yield f"{facts.lacks_worker}, so nobody can ask its check. {_START}"
+        elif facts.on_doubt == "hold" and is_worker(now.node):
+            yield "If the worker cannot tell how it ended, a person has to decide."
+        else:
+            yield _DECIDES.get(facts.on_doubt, "The handler's on_doubt will decide whether it runs again.")
         return
     yield (
         cause
@@ -188,6 +208,8 @@ def _waiting(facts: Facts) -> Iterator[str]:
         queue = f"Queue {facts.queue} is paused. To resume it: oncekeeper queue resume {facts.queue}"
     elif facts.queue_unserved:
         queue = f"No running node serves queue {facts.queue}. Start one whose setting `queues` names it."
+    elif facts.lacks_worker and facts.state == "waiting":
+        queue = f"{facts.lacks_worker}. {_START}"
     else:
         queue = ""
     if facts.state == "delayed":

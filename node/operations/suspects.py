@@ -35,6 +35,7 @@ class SuspectRow(msgspec.Struct, kw_only=True):
     queue: str | None = None
     has_check: Annotated[bool, Meta(description="whether /v1/suspects/check can ask again")] = False
     doubt: Annotated[str, Meta(description="why it is unknown whether the task took effect")] = ""
+    lacks_worker: Annotated[str, Meta(description="why no remote worker can ask its check now")] = ""
 
 
 class SuspectsAnswer(msgspec.Struct):
@@ -82,6 +83,8 @@ async def _name(node: NodeApi, rows: list[SuspectRow]) -> None:
                 row.handler, row.queue = batch.handler, batch.queue
                 info = node.handlers.get(batch.handler)
                 row.has_check = row.held and info is not None and info.on_doubt == "check"
+                if info is not None and info.on_doubt == "check":
+                    row.lacks_worker = node.lacks_worker(batch.queue, batch.handler)
             row.reason = row.reason or reason
 
 

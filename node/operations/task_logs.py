@@ -11,7 +11,8 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
-from oncekeeper.node.history.model import OutputLine
+from oncekeeper.node.history.model import EventKind, OutputLine
+from oncekeeper.node.operations.attempts import attempts_of
 from oncekeeper.node.operations.texts import when
 
 
@@ -43,7 +44,26 @@ async def task_logs(node: NodeApi, task_id: TaskId, local: bool) -> LogsAnswer:
         return LogsAnswer(ours)
     answers, silent = await ask_all(node, f"/v1/tasks/{id_text(task_id)}/logs?local=1", LogsAnswer)
     ours += [attempt for answer in answers.values() for attempt in answer.attempts]
+    if ours and node.ledger.codes:
+        ours = await _by_holder(node, task_id, ours)
     return LogsAnswer(sorted(ours, key=lambda each: each.fence), tuple(sorted(silent)), faults_of(silent))
+
+
+async def _by_holder(node: NodeApi, task_id: TaskId, found: list[AttemptLogs]) -> list[AttemptLogs]:
+    """A remote worker sends its lines to the node that follows the task, and that may change. Joins the lines of
+    each attempt, and names the worker."""
+    standing = node.ledger.describe(task_id)
+    attempts = (await attempts_of(node, [task_id]))[task_id]
+    events = await asyncio.to_thread(node.records.events, task_id)
+    holders = {each.fence: each.node for each in events if each.kind is EventKind.SUSPECTED}
+    holders |= {each.fence: each.node for each in attempts}
+    if standing.node:
+        holders[standing.fence] = standing.node
+    joined: dict[int, AttemptLogs] = {}
+    for each in sorted(found, key=lambda one: one.lines[0].at or "" if one.lines else ""):
+        empty = AttemptLogs(each.attempt, each.fence, holders.get(each.fence, each.node), [])
+        joined.setdefault(each.fence, empty).lines += each.lines
+    return list(joined.values())
 
 
 async def _own_logs(node: NodeApi, task: str) -> list[AttemptLogs]:

@@ -22,7 +22,7 @@ from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEv
 from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.text.cutting import cut
-from oncekeeper.text.words import in_state, span_text, with_and
+from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
 
 if TYPE_CHECKING:
     from oncekeeper.context import TaskProgress
@@ -84,6 +84,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
     claimed_ms: int = 0  # of the attempt that runs now
     limits: tuple[TaskLimit, ...] = ()  # if it waits
+    lacks_worker: str = ""  # why no remote worker can get it now
+    is_out_of_reach: bool = False  # the remote worker that runs it
 
 
 STUCK = "finds that it is stuck. "
@@ -94,6 +96,12 @@ _SUSPECTED = {
     "left": "it left the cluster before it had settled the task",
     "doubt": "its worker process ended in the middle of the task, or the handler said that it is in doubt",
 }
+_SUSPECTED_OF_WORKER = _SUSPECTED | {
+    "lapsed": "its lease lapsed (the worker was lost, or cut off from the nodes)",
+    "replaced": "it had lost its lease, and took a new one",
+    "left": "it stopped before the task was settled",
+}
+OUT_OF_REACH = "That worker is out of reach. If it is not back before its lease lapses, the task is in doubt."
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
@@ -114,9 +122,11 @@ def story(facts: Facts) -> list[str]:
     if facts.state in ("waiting", "delayed", "running", "suspect"):
         # A node may have read another copy of a claimed task. It finds that out only when it tries to claim it.
         is_claimed = facts.state in ("running", "suspect")
-        told.extend(
-            each for each in facts.now if not (is_claimed and each.endswith(f"{SliceState.READY.value}."))
-        )
+        untrue = [SliceState.READY] if is_claimed else []
+        untrue += [SliceState.HELD] if is_worker(facts.standing.node) else []
+        untrue += [SliceState.ELSEWHERE] if facts.lacks_worker else []
+        ends = tuple(f"{state.value}." for state in untrue)
+        told.extend(each for each in facts.now if not each.endswith(ends))
         if facts.runs_apart:
             told.append(
                 "It was in a shared process that died, so it runs only in a process without other tasks."
@@ -212,7 +222,7 @@ def _history(facts: Facts) -> Iterable[str]:
 
 def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState) -> str:
     at = f" at {_time(event.at_ms)}" if event.at_ms else ""
-    had = f"node {event.node} had claimed it" if event.fence <= last_before else "it waited in the log"
+    had = f"{named(event.node)} had claimed it" if event.fence <= last_before else "it waited in the log"
     if last_before < event.fence == now.fence and now.state == "suspect" and now.attempt > 1:
         had = f"it waited for attempt {now.attempt}, which may have been due"
     return (
@@ -224,7 +234,7 @@ def _doubted_by_recovery(event: RecordedEvent, last_before: int, now: TaskState)
 
 def _attempt(a: Attempt) -> Iterable[str]:
     claimed = f" at {_time(a.claimed_ms)}" if a.claimed_ms else ""
-    yield f"Node {a.node} claimed it{claimed} with fence {a.fence}, for attempt {a.attempt}."
+    yield f"{begun(named(a.node))} claimed it{claimed} with fence {a.fence}, for attempt {a.attempt}."
     if a.ending is Ending.RELEASED:
         yield "It never started there: the claim was given back, and the attempt does not count."
         return
@@ -244,21 +254,24 @@ def _attempt(a: Attempt) -> Iterable[str]:
             when = took or (f" at {_time(a.ended_ms)}" if a.ended_ms else "")
             yield f"{started}{joint} was lost{when}: {first_line(a.error)}. Whether it took effect was in doubt."
         case Ending.LAPSED:
-            yield f"{started}{joint} ended{took}, but the node's session had lapsed: what it said is testimony."
+            lapsed = "the worker's lease" if is_worker(a.node) else "the node's session"
+            yield f"{started}{joint} ended{took}, but {lapsed} had lapsed: what it said is testimony."
 
 
 def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
     at = f" at {_time(event.at_ms)}" if event.at_ms else ""
     match event.kind:
         case EventKind.SUSPECTED:
+            holder = named(event.node)
             if event.fence not in told:
                 told[event.fence] = ""
-                yield f"Node {event.node} claimed it with fence {event.fence}, and left no record of that attempt."
-            why = (event.what == "doubt" and told[event.fence]) or _SUSPECTED.get(event.what, event.what)
-            yield f"The claim of node {event.node} (fence {event.fence}) was lost{at}: {why}. That put it in doubt."
+                yield f"{begun(holder)} claimed it with fence {event.fence}, and left no record of that attempt."
+            causes = _SUSPECTED_OF_WORKER if is_worker(event.node) else _SUSPECTED
+            why = (event.what == "doubt" and told[event.fence]) or causes.get(event.what, event.what)
+            yield f"The claim of {holder} (fence {event.fence}) was lost{at}: {why}. That put it in doubt."
         case EventKind.TESTIFIED:
             yield _testimony(event, at)
-            if event.what == "unknown" and not told.get(event.fence):
+            if event.what == "unknown" and not told.get(event.fence) and not is_worker(event.node):
                 yield _NO_JOURNALS
         case EventKind.RESOLVED:
             yield _ruling(event, at)
@@ -273,7 +286,7 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
 def _testimony(event: RecordedEvent, at: str) -> str:
     if event.what == "unknown":
         lacks = f"that it has no evidence about fence {event.fence}"
-        return f"Node {event.node} said{at} {lacks}: it may or may not have started."
+        return f"{begun(named(event.node))} said{at} {lacks}: it may or may not have started."
     saw = {
         "never started": "that it had never started there",
         "started": "that it had started there, and not how it ended",
@@ -281,7 +294,7 @@ def _testimony(event: RecordedEvent, at: str) -> str:
         "failed": "that it had failed there",
         "gave up": "that it had failed there, and that another try would not help",
     }.get(event.what, event.what)
-    return f"Node {event.node} testified{at} about fence {event.fence} from its work journal: {saw}."
+    return f"{begun(named(event.node))} testified{at} about fence {event.fence} from its work journal: {saw}."
 
 
 def _ruling(event: RecordedEvent, at: str) -> str:
@@ -320,12 +333,16 @@ def _now(facts: Facts) -> Iterable[str]:
         paused = f" Queue {facts.queue} is paused, so nothing of it starts."
     elif facts.queue_unserved:
         paused = f" No live node serves queue {facts.queue}, so nothing of it starts."
+    elif facts.lacks_worker and facts.state == "waiting":
+        paused = f" {facts.lacks_worker}, so it cannot start."
     match facts.state:
         case "executed":
             yield "It is executed, for good: however often it is delivered, it will not run again."
         case "running":
-            where = f"node {now.node}" if now.node else "a node"
+            where = f"{named(now.node)}" if now.node else "a node"
             yield f"It is running now, or about to: {where} holds it with fence {now.fence}, attempt {now.attempt}."
+            if facts.is_out_of_reach:
+                yield OUT_OF_REACH
             if facts.is_pulled:
                 yield "It starts only when a program asks that node for it."
         case "suspect":
@@ -428,6 +445,10 @@ def _known(state: str) -> str:
     return "not known: it was never submitted, or is forgotten" if state == "unknown" else in_state(state)
 
 
+def lacks_check(facts: Facts) -> bool:
+    return bool(facts.lacks_worker) and facts.on_doubt == "check"
+
+
 def _suspect(facts: Facts) -> Iterable[str]:
     now = facts.standing
     if now.held_by:
@@ -436,9 +457,9 @@ def _suspect(facts: Facts) -> Iterable[str]:
         yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
     asked = (
-        f"node {now.node} has testified that it may have run"
+        f"{named(now.node)} has testified that it may have run"
         if now.testified
-        else f"node {now.node} has not testified yet"
+        else f"{named(now.node)} has not testified yet"
     )
     next_step = {
         "check": "the handler's check decides next",
@@ -447,6 +468,8 @@ def _suspect(facts: Facts) -> Iterable[str]:
         "hold": "the handler's policy is to ask a person",
     }.get(facts.on_doubt, "the handler's policy decides next")
     yield f"It is in doubt: {asked}, and {next_step}. Until then it neither runs nor counts as executed."
+    if lacks_check(facts):
+        yield f"{facts.lacks_worker}, so nobody can ask the check."
     if facts.is_pulled:
         yield "A program may still be running it, so nothing is decided before its time to run is over."
 

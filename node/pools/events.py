@@ -212,6 +212,7 @@ class Frozen(msgspec.Struct, frozen=True):
     turn_ns: int  # when its event loop last ran
     tasks: frozenset[TaskId]  # all that it has got, and not reported
     suspects: tuple[tuple[str, TaskId], ...]  # the handlers and ids of those that may be the cause
+    worker: str = ""  # the remote worker that has the process
 
 
 class AtWork(msgspec.Struct, frozen=True):

@@ -238,6 +238,11 @@ class WorkerPools:
         """Returns how many tasks can run at once."""
         return sum(self._capacity(slot, is_async) for slot in self._supervisor.slots[kind] if slot.ready)
 
+    @property
+    def source(self) -> str:
+        """In a remote worker: a digest of the application's source."""
+        return self._supervisor.source
+
     def rooms(self) -> dict[str, int]:
         """Returns how many tasks of each lane can run at once, also in processes that are started on demand."""
         settings, threads = self._settings, self._room("io")

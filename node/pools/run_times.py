@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.pools.events import Lengthy, OftenStopped
 from oncekeeper.node.pools.slot import Handed, Slot
-from oncekeeper.worker.messages import Culprit, Ended, Mode, Part
+from oncekeeper.worker.messages import Culprit, Ended, Mode, Part, Work
 
 STOPS_MIN = 3
 STOPS_KEPT = 1000
@@ -42,8 +42,10 @@ class RunTimes:
             return
         for position, task_id in enumerate(work.ids.part(part.at, part.count), part.at):
             if position in handed.timed_out and position not in handed.stopped:
-                stops = self._stops.setdefault(work.handler, deque(maxlen=STOPS_KEPT))
-                stops.append((now_ns, task_id, work.ttr_ms))
+                self.stopped(work, task_id, now_ns)
+
+    def stopped(self, work: Work, task_id: TaskId, now_ns: int) -> None:
+        self._stops.setdefault(work.handler, deque(maxlen=STOPS_KEPT)).append((now_ns, task_id, work.ttr_ms))
 
     def forget_stops(self) -> None:
         """Call it when the application has changed, because its limits may be right now."""

@@ -73,6 +73,8 @@ class WorkerSupervisor:
     _is_started = False
     _stopping = False
     _hello_came = False
+    source = ""
+    """As in the last WorkerHello that had one."""
     _handlers: frozenset[str] = field(default=frozenset(), init=False)
     """The names of the handlers that the first process with the present code has reported."""
     _changing: tuple[Slot, Spec, asyncio.Future[None]] | None = field(default=None, init=False)
@@ -387,6 +389,7 @@ class WorkerSupervisor:
             self._fill("cpu")
         if any(info.kind == ISOLATED for info in hello.handlers) and not self._wanted[ISOLATED]:
             self.add(ISOLATED)
+        self.source = hello.source or self.source
         self._on_hello({info.name: info for info in hello.handlers}, is_changed)
         if not self._hello.done():
             self._hello.set_result(None)

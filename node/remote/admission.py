@@ -82,7 +82,7 @@ def enlisting(
     code, encoded = encode_code(_within(allowed, handlers, known), scope)
     if len(encoded) > CODE_BYTES_MAX:
         raise Unwelcome(f"the {len(handlers)} handlers take more than {CODE_BYTES_MAX} bytes to describe")
-    about = _host_of(hello), _UNSHOWN.sub("_", release)
+    about = _host_of(hello), _UNSHOWN.sub("_", release), _UNSHOWN.sub("_", hello.source)
     return Enlist(
         name_of(hello), hello.incarnation, timeout_ms, 0, tuple(sorted(queues)), code, encoded, scope, *about
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
@@ -29,6 +29,7 @@ class Catalog:
         self._keeps_unused = keeps_unused
         self._codes: dict[bytes, tuple[HandlerInfo, ...]] = {}  # the oldest first
         self._takes: dict[bytes, dict[str, str]] = {}
+        self._lanes: dict[bytes, set[tuple[str, str]]] = {}  # each with a queue
         self.handlers: dict[str, HandlerInfo] = {}
         """Those of all codes. Of two with the same name, that of the newer code counts, unless its token
         is not for the handler's queue."""
@@ -48,8 +49,14 @@ class Catalog:
         self._takes = {each: {info.name: info.takes for info in infos} for each, infos in self._codes.items()}
         declared = [(info, codes[each].scope) for each, infos in self._codes.items() for info in infos]
         declared.sort(key=lambda pair: not pair[1] or pair[0].queue in pair[1])
+        self._lanes = {each: {(one.queue, one.lane) for one in infos} for each, infos in self._codes.items()}
         self.handlers = {info.name: info for info, _ in declared}
         return True
+
+    def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> int:
+        """Returns how many tasks a worker can run at once, in the lanes that the handlers of its queues have."""
+        lanes = {lane for queue, lane in self._lanes.get(code, ()) if not queues or queue in queues}
+        return sum(rooms.get(lane, 0) for lane in lanes or ("io",))
 
     def takes(self, code: bytes) -> Mapping[str, str] | None:
         """Returns ``HandlerInfo.takes`` of each handler; None until ``look`` has found the code."""

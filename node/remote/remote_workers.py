@@ -17,7 +17,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.envelope import UNDECODABLE
 from oncekeeper.node.cluster.config import NodeConfig
@@ -31,6 +30,7 @@ from oncekeeper.node.remote.catalog import Catalog
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.remote.routes import Routes
 from oncekeeper.node.remote.sent_works import Sent, SentWorks
+from oncekeeper.node.remote.worker_watch import WorkerWatch
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.worker import remote_messages as r
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work, readable
@@ -85,6 +85,7 @@ class RemoteWorkers:
         self.workers: dict[int, m.RemoteWorker] = {}
         """Those that this node reaches, and whose leases its ledger has."""
         self.sent = SentWorks()
+        self.watch = WorkerWatch(ledger, self.sent, self.routes.send, clock_ms)
         self._session = 0
         self._load = m.NodeLoad()
         self._others: dict[str, m.NodeLoad] = {}
@@ -257,6 +258,8 @@ class RemoteWorkers:
                     self._give_up(lease, sent, FOLLOWED_LOOK_MS)
             case r.ToldOutbox(number, seen) if number == self._outbox_number:
                 self.outbox.answered(lease, seen)
+            case r.ToldAtWork():
+                self.watch.heard(lease, message)
             case r.Output(line):
                 self._on_line(line)
             case r.ToldProgress(number) if (
@@ -269,6 +272,7 @@ class RemoteWorkers:
     def _count(self, work: Work, report: Report) -> None:
         if work.mode is Mode.RUN:
             self._stats.setdefault(work.handler, HandlerStats()).add_parts(report.parts, report.busy_us)
+            self.watch.reported(work, report)
 
     # --- what people ask ----------------------------------------------------------------------------------------
 
@@ -284,8 +288,8 @@ class RemoteWorkers:
         """If this is lost, the worker learns of it with the next renewal of its lease."""
         self.routes.send(self._ledger.describe(task_id).session, r.StopTask(task_id))
 
-    async def progress(self, task_id: TaskId) -> TaskProgress | None:
-        """Returns what a task on a remote worker has told; None also if the worker does not answer."""
+    async def progress(self, task_id: TaskId) -> r.ToldProgress | None:
+        """Asks the remote worker that runs the task. Returns None if there is none, or if it does not answer."""
         lease, number = self._ledger.describe(task_id).session, next(self._turns)
         if lease not in self.routes.known:
             return None
@@ -294,7 +298,7 @@ class RemoteWorkers:
         self.routes.send(lease, r.AskProgress(number, task_id))
         try:
             async with asyncio.timeout(LOOK_S):
-                return (await seen).progress
+                return await seen
         except TimeoutError:
             return None
         finally:

@@ -7,9 +7,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.node.api import ReachedWorker
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.pools.events import AtWork, WorkerStartError
@@ -22,6 +21,7 @@ from oncekeeper.node.remote.remote_workers import RemoteWorkers
 from oncekeeper.raft.ledger.commands import Command, Effects
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import HandlerInfo, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
 
@@ -94,6 +94,7 @@ class Runners:
             if self._config.coordinate_only:
                 handlers = self._catalog.handlers.items()
                 self._pools.handlers = {name: info for name, info in handlers if info.kind == PULLED}
+            self.remote.watch.forget_stops()
             self._on_handlers()
         if not self._is_connected:  # a cluster that has never had a remote worker needs no relay
             self._is_connected = True
@@ -119,7 +120,11 @@ class Runners:
     def may_come(self, handler: str) -> bool:
         """Whether a handler that nobody has may come with the next remote worker. Its tasks must wait then: the
         workers may be scaled to zero, or be the last to get new code."""
-        return bool(self._ledger.codes) and handler not in self.handlers
+        return self._has_remote and handler not in self.handlers
+
+    @property
+    def _has_remote(self) -> bool:
+        return self._config.coordinate_only or bool(self._ledger.codes)
 
     # --- work ---------------------------------------------------------------------------------------------------
 
@@ -161,5 +166,33 @@ class Runners:
         self.remote.stop_task(task_id)
 
     def at_work(self) -> AtWork:
-        own = self._pools.at_work()
-        return replace(own, handlers=own.handlers.union(sent.work.handler for _, sent in self.remote.sent))
+        return self.remote.watch.added_to(self._pools.at_work())
+
+    # --- what people see ----------------------------------------------------------------------------------------
+
+    def reached(self) -> dict[int, ReachedWorker]:
+        found = {}
+        for number, worker in self.remote.workers.items():
+            if (route := self.remote.routes.known.get(number)) is not None:
+                slots = self._catalog.slots(worker.code, worker.queues, worker.rooms)
+                found[number] = ReachedWorker(route.gateway, slots, is_draining=not worker.rooms)
+        return found
+
+    def lacks_worker(self, queue: str, handler: str) -> str:
+        """Returns why no worker can get such a task, or its check, now; "" if one can, or if that is not the job
+        of remote workers."""
+        if not (self._config.takes_tasks and self._has_remote) or handler in self._pools.handlers:
+            return ""
+        if self.remote.able(handler, queue):
+            return ""
+        if not self._ledger.codes:
+            return "No remote worker has ever connected"
+        if handler not in self._catalog.handlers:
+            return f"No remote worker has declared the handler {quoted(handler)}"
+        if not (workers := self.remote.workers.values()):
+            return "No remote worker is connected"
+        if not (serving := [each for each in workers if not each.queues or queue in each.queues]):
+            return f"No remote worker serves queue {queue}"
+        if any(handler in each.takes for each in serving):
+            return "All remote workers for it are stopping"
+        return f"No remote worker of queue {queue} has the handler {quoted(handler)}"

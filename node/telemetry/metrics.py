@@ -135,6 +135,9 @@ counter   raft_leader_changes_total                 leaders that the node has se
 gauge     raft_term                                 the term of Raft
 gauge     raft_votes                                1 if the node votes, 0 if it observes
 counter   refused_connections_total{reason}         Raft connections that the node refused
+gauge     remote_worker_slots{state release code}   tasks that those workers can run at once
+gauge     remote_worker_tasks{state release code}   tasks that those workers hold
+gauge     remote_workers{state release code}        remote workers of this node; the leader adds those out of reach
 counter   rulings_total{source verdict}             suspects that were settled (the same on all nodes)
 counter   schedule_fired_total{schedule}            firings of schedules (the same on all nodes)
 counter   schedule_missed_total{schedule}           firings that `catch_up` left out (the same on all nodes)

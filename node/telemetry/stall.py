@@ -29,6 +29,14 @@ class Advice(NamedTuple):
 
 CAUSES: Final = {
     "log": Advice("The task log cannot be reached", "Tasks wait until it is back."),
+    "no_worker": Advice(
+        "Tasks wait, and no remote worker can take them",
+        "Start `oncekeeper worker` with their queue and handler, or look at the autoscaler.",
+    ),
+    "no_check": Advice(
+        "Tasks are in doubt, and no remote worker can ask their check",
+        "Start `oncekeeper worker` with their queue and handler.",
+    ),
     "start": Advice(
         "Tasks are due, and nothing starts them",
         "No limit holds them, and workers are free. Restarting the node that `why` names may help.",

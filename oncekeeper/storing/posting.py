@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, Refused, UnknownSubmit
 from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.text.hints import IS_NEW
 
 POST_TASKS = 2000
 POST_BYTES = 2 * 1024 * 1024
@@ -25,13 +27,7 @@ def post_tasks(
         raise InvalidTask("together", rule)
     for lines in requests:
         try:
-            answer = request(
-                "POST",
-                "/v1/tasks",
-                params={"together": 1} if together else None,
-                content=b"\n".join(lines) + b"\n",
-                content_type="application/x-ndjson",
-            )
+            answer = _post(request, b"\n".join(lines) + b"\n", {"together": 1} if together else {})
             known += int(answer.get("duplicates", 0))
         except (ClusterUnreachable, Refused) as error:
             if isinstance(error, Refused) and error.status == 409 and error.field == "key":
@@ -49,6 +45,19 @@ def post_tasks(
             raise
         sent += len(lines)
     return known
+
+
+def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[str, int]) -> dict[str, Any]:
+    post = partial(request, "POST", "/v1/tasks", content=content, content_type="application/x-ndjson")
+    try:
+        return post(params=params or None)
+    except Refused as error:
+        if error.status != 400 or IS_NEW not in str(error):
+            raise
+    # No remote worker has declared the handler yet. The caller knows its queue, so the tasks may wait, as they
+    # would if this client wrote to the log itself. Nodes of earlier releases refuse the parameter, so it is not
+    # sent at first.
+    return post(params=params | {"is_new": 1})
 
 
 def _requests(batches: Sequence[TaskBatch], bytes_max: int) -> Iterator[list[bytes]]:

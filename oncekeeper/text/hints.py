@@ -69,7 +69,12 @@ def did_you_mean(name: str, known: Collection[str]) -> str:
     return f"did you mean {similar[0]}?" if similar else ""
 
 
-def not_registered(handler: str, known: Collection[str]) -> str:
+NEW_WORKER = "If it is new, start a remote worker that has it"
+IS_NEW = f"{NEW_WORKER}, or name its queue and say --new (is_new=true)."
+"""Clients look for this text, and then submit again (oncekeeper/storing/posting.py)."""
+
+
+def not_registered(handler: str, known: Collection[str], remedy: str = RESTART) -> str:
     """Returns the rule that a submit for an unknown handler breaks, with the likely remedies."""
     # The names of one application begin alike, so only their ends tell whether they are similar.
     ends = {name.rpartition(".")[2]: name for name in known}
@@ -77,7 +82,7 @@ def not_registered(handler: str, known: Collection[str]) -> str:
     question = f" Did you mean {similar[0]}?" if similar else ""
     return (
         f"{handler!r} is not registered; the application has: {listed(sorted(known), 50) or 'no handlers'}."
-        f"{question} {RESTART}"
+        f"{question} {remedy}"
     )
 
 

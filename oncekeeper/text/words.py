@@ -26,6 +26,21 @@ def counted_in(number: int, state: str) -> str:
     return counted(number, "dead letter") if state == "dead" else f"{number:,} {state_name(state)}"
 
 
+def is_worker(holder: str) -> bool:
+    """Whether the holder of a claim is a remote worker. The name of a node has no slash."""
+    return "/" in holder
+
+
+def named(holder: str) -> str:
+    """Returns "node n1", or "worker web-7/4f…"."""
+    return f"{'worker' if is_worker(holder) else 'node'} {holder}"
+
+
+def begun(sentence: str) -> str:
+    """Returns the text with a capital first letter."""
+    return sentence[:1].upper() + sentence[1:]
+
+
 def with_and(words: Sequence[str]) -> str:
     return words[0] if len(words) == 1 else ", ".join(words[:-1]) + " and " + words[-1]
 

@@ -123,6 +123,7 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     scope: tuple[str, ...] = ()  # the queues whose handlers its token may declare; empty: all
     host: str = ""
     release: str = ""
+    source: str = ""  # a digest of its application's source, for people
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):

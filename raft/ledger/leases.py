@@ -67,6 +67,7 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
         code=command.code,
         host=command.host,
         release=command.release,
+        source=command.source,
     )
     state.lease_of[command.name] = number
     state.open[number] = Held()
@@ -84,6 +85,7 @@ def _check(state: LedgerState, command: Enlist) -> None:
     check_number("the length of code", len(command.code), DIGEST_BYTES, DIGEST_BYTES)
     check_text("host", command.host, 256)
     check_text("release", command.release, 64)
+    check_text("source", command.source, 64)
     for field, queues in (("queues", command.queues), ("scope", command.scope)):
         check_number(f"the length of {field}", len(queues), 0, QUEUES_MAX)
         for queue in queues:

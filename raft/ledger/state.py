@@ -115,6 +115,7 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     code: bytes
     host: str
     release: str
+    source: str = ""
 
 
 class WorkerCode(msgspec.Struct, frozen=True, array_like=True):

@@ -28,6 +28,7 @@ from oncekeeper.node.api import (
     PartitionStatus,
     PeerAnswer,
     PeerUnreachable,
+    ReachedWorker,
     Unavailable,
 )
 from oncekeeper.node.cluster.bundles import Signed
@@ -115,6 +116,7 @@ class FakeNode:
         self.on_stop: Callable[[TaskId], object] = lambda task_id: None
         self.outbox: OutboxLook | None = None
         self.stalls: tuple[Stall, ...] = ()
+        self.reached: dict[int, ReachedWorker] = {}
         self.woken: set[int] = set()
         self.quorum = True
         self.unknown = False
@@ -224,6 +226,15 @@ class FakeNode:
 
     def progress(self, task_id: TaskId) -> TaskProgress | None:
         return self.told.get(task_id)
+
+    def reached_workers(self) -> Mapping[int, ReachedWorker]:
+        return self.reached
+
+    def lacks_worker(self, queue: str, handler: str) -> str:
+        return ""
+
+    async def remote_progress(self, task_id: TaskId) -> None:
+        return None
 
     def claimed_ms(self, task_id: TaskId) -> int:
         return NOW_MS if self.ledger.describe(task_id).node == self.name else 0
