@@ -68,6 +68,7 @@ READS = (
     "/v1/tasks/{id}/graph",
     "/v1/tasks/{id}/logs",
     "/v1/tasks/{id}/why",
+    "/v1/workers",
 )
 ACTS = (
     "/v1/partitions/skip",

@@ -60,6 +60,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     held: int = 0
     fresh: bool = True
     nodes: tuple[dict[str, Any], ...] = ()
+    remote_workers: dict[str, Any] | None = None
     partitions: tuple[dict[str, Any], ...] = ()
     unreachable: tuple[str, ...] = ()
     faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
@@ -158,6 +159,7 @@ class Watcher:
             held=status.held,
             fresh=status.fresh,
             nodes=tuple(raw["nodes"]),
+            remote_workers=raw.get("remote_workers"),
             partitions=tuple(raw["partitions"]),
             unreachable=status.unreachable,
             voters=status.voters or (*(node.node for node in status.nodes), *status.unreachable),

@@ -30,7 +30,7 @@ export function Attempts({ task }: { task: Task }) {
             <th>No.</th>
             <th>Outcome</th>
             <th class="wide extra">Error</th>
-            <th class="extra">Node</th>
+            <th class="extra">{[task.node, ...task.attempts.map((one) => one.node)].some((name) => name?.includes("/")) ? "Where" : "Node"}</th>
             <th class="right" title="Since the task was submitted or due, or since the attempt before">
               Waited
             </th>

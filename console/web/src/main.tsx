@@ -21,6 +21,7 @@ import { Submit } from "./submit";
 import { Suspects } from "./suspects";
 import { TaskPage } from "./task";
 import { Tasks } from "./tasks";
+import { Workers } from "./workers";
 
 const SCREENS = [
   { path: "", name: "Overview", key: "o", shape: "overview" },
@@ -31,11 +32,13 @@ const SCREENS = [
   { path: "charts", name: "Charts", key: "h", shape: "charts" },
   { path: "schedules", name: "Schedules", key: "l", shape: "delayed" },
   { path: "nodes", name: "Nodes", key: "n", shape: "node" },
+  { path: "workers", name: "Workers", key: "w", shape: "worker", remote: true },
   { path: "activity", name: "Activity", key: "a", shape: "again" },
   { path: "people", name: "Access", key: "p", shape: "person", admin: true },
 ];
 
-const screens = () => SCREENS.filter((screen) => !screen.admin || shared.me.value?.is_admin);
+const screens = () =>
+  SCREENS.filter((screen) => (!screen.admin || shared.me.value?.is_admin) && (!screen.remote || shared.picture.value?.remote_workers));
 
 /** Pages that belong to a screen. */
 const PARTS: Record<string, string> = { task: "tasks", submit: "tasks", bulk: "activity", later: "schedules", schedule: "schedules" };
@@ -201,6 +204,7 @@ const PAGES: Record<string, (id: string) => JSX.Element> = {
   schedules: () => <SchedulesAndDelayed />,
   later: () => <SchedulesAndDelayed />, // its address in earlier releases
   nodes: () => <Nodes />,
+  workers: () => <Workers />,
 };
 
 function Screen() {

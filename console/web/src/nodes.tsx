@@ -16,6 +16,7 @@ interface Identity {
   version?: string;
   build?: string;
   started?: string;
+  coordinate_only?: boolean;
 }
 
 export function Nodes() {
@@ -80,7 +81,7 @@ function Machine({ node, identity, partitions }: { node: Node; identity: Identit
         <Fact name="Running">{number(node.running)}</Fact>
         <Fact name="Processed since start">{number(node.tasks_settled)}</Fact>
         <Fact name="Workers">
-          {busy} of {workers} busy
+          {identity?.coordinate_only ? <a class="link" href="#/workers">only remote ones</a> : `${busy} of ${workers} busy`}
           {restarts > 0 && <span class="soft"> · {counted(restarts, "restart")}</span>}
         </Fact>
       </dl>

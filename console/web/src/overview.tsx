@@ -1,7 +1,7 @@
 import { post, part } from "./api";
 import { RetryAll } from "./bulk";
 import { Pace } from "./charts";
-import { countOf, fromNow, number, span } from "./format";
+import { counted, countOf, fromNow, number, span } from "./format";
 import { NoteOn, useNotes } from "./notes";
 import { Act, Card, Shape, wordFor } from "./parts";
 import { write } from "./query";
@@ -9,6 +9,7 @@ import { Count, inUse, PauseOrResume, QueueName } from "./queues";
 import { Sentence } from "./sentence";
 import { act, go, me, now, picture, points, search, soon } from "./state";
 import type { Need, Picture, State } from "./types";
+import { workerCount } from "./workers";
 
 const SHOWN: State[] = ["waiting", "running", "delayed", "suspect", "dead", "executed"];
 const WAIT_MS = 10_000; // the oldest task has waited for longer than is usual
@@ -265,6 +266,14 @@ function Machines({ seen }: { seen: Picture }) {
                 <td class="right">{"isDown" in one ? "" : `${number(one.running)} running`}</td>
               </tr>
             ))}
+          {seen.remote_workers && (
+            <tr>
+              <td colSpan={2}>
+                <a href="#/workers">{counted(workerCount(seen.remote_workers), "remote worker")}</a>
+              </td>
+              <td class="right">{counted(seen.remote_workers.slots, "slot")}</td>
+            </tr>
+          )}
         </tbody>
       </table>
     </Card>

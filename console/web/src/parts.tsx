@@ -16,6 +16,7 @@ const SHAPES: Record<string, JSX.Element> = {
   dead: <path d="m4 4 8 8M12 4l-8 8" />,
   cancelled: <path d="M8 3a5 5 0 1 0 0 10A5 5 0 0 0 8 3M4.6 11.4l6.8-6.8" />,
   node: <path d="M3 4h10v3.4H3zM3 8.8h10v3.4H3zM5.2 5.7h.01M5.2 10.5h.01" />,
+  worker: <path d="M3 3h4v4H3zM9 3h4v4H9zM3 9h4v4H3zM9 9h4v4H9z" />,
   overview: <path d="M2.5 8.5h2.6l1.9-4.6 2.6 8.2 1.7-3.6h2.2" />,
   charts: <path d="M3 13V9M6.3 13V3.5M9.7 13V7M13 13V5" />,
   again: <path d="M13 8a5 5 0 1 1-1.6-3.7M13 2.6v2.6h-2.6" />,

@@ -118,6 +118,15 @@ export interface Job {
 /** [when in ms, tasks executed a second, waiting, dead] */
 export type Point = [number, number, number, number];
 
+export interface WorkersSummary {
+  working: number;
+  draining: number;
+  out_of_reach: number;
+  running: number;
+  slots: number;
+  versions: { code: string; release: string; workers: number }[]; // the newest first
+}
+
 export interface Picture extends Gathered {
   at_ms: number;
   error: string;
@@ -129,6 +138,7 @@ export interface Picture extends Gathered {
   held: number;
   fresh: boolean;
   nodes: Node[];
+  remote_workers: WorkersSummary | null; // null: the cluster has never had any
   partitions: Partition[];
   voters: string[];
   queues: Queue[];
