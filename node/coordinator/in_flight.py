@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 import msgspec
@@ -107,13 +108,10 @@ class _Running(msgspec.Struct):
     is_overtaken: bool = False
     """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
 
-
-class _Front(msgspec.Struct):
-    """How far the workers have got with the work of one handler."""
-
-    number: int
-    """The highest number of a Work that a worker has reported on."""
-    reported_ms: int
+    @property
+    def line(self) -> tuple[str, int]:
+        """Its handler, and the lease of its remote worker (0: this node's own workers)."""
+        return self.piece.batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
 
 
 class Working:
@@ -122,7 +120,9 @@ class Working:
     def __init__(self, numbers: Iterator[int]) -> None:
         self._numbers = numbers
         self._running: dict[int, _Running] = {}
-        self._fronts: dict[str, _Front] = {}
+        self._fronts: dict[tuple[str, int], int] = {}
+        """For each ``_Running.line``: the highest number of a Work that was reported on."""
+        self._reported_ms: dict[str, int] = {}  # by handler
 
     def __bool__(self) -> bool:
         return bool(self._running)
@@ -164,17 +164,21 @@ class Working:
         Workers begin the work of a handler in the order in which they got it, and there may be more than they can
         run in STUCK_MS. So work that only waits is not stuck. Work is stuck if later work came back before the last
         look, or if nothing of the handler has come back for STUCK_MS.
+
+        Only work of the same remote worker counts as later work. Otherwise a worker that is cut off would make the
+        handler long for all others, until its lease has lapsed.
         """
+        oldest = next(iter(self._running), inf)
+        self._fronts = {line: number for line, number in self._fronts.items() if number >= oldest}
         before_ms = now_ms - STUCK_MS
         found = set()
         for number, running in self._running.items():
             if running.handed_ms > before_ms:
                 break  # all further work was handed over even later
             handler = running.piece.batch.handler
-            front = self._fronts.get(handler)
-            if front is None or front.reported_ms <= before_ms or running.is_overtaken:
+            if self._reported_ms.get(handler, before_ms) <= before_ms or running.is_overtaken:
                 found.add(handler)
-            elif number < front.number:
+            elif number < self._fronts.get(running.line, 0):
                 running.is_overtaken = True
         return frozenset(found)
 
@@ -192,12 +196,9 @@ class Working:
     def reported(self, report: Report, now_ms: int) -> list[tuple[Closing, Ended]]:
         """Returns, for each part of the report, the claim that can be settled now, and how the part ended."""
         running = self._running[report.number]
-        handler = running.piece.batch.handler
-        front = self._fronts.get(handler)
-        if front is None:
-            self._fronts[handler] = _Front(report.number, now_ms)
-        else:
-            front.number, front.reported_ms = max(front.number, report.number), now_ms
+        line = running.line
+        self._fronts[line] = max(self._fronts.get(line, 0), report.number)
+        self._reported_ms[running.piece.batch.handler] = now_ms
         running.remaining -= sum(part.count for part in report.parts)
         if running.remaining == 0:
             del self._running[report.number]

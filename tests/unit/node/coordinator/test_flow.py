@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.learned_classes import (
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, MoreToRead
 from oncekeeper.node.coordinator.settlements import make_work
-from oncekeeper.node.coordinator.slices import MOVES, SliceState, TaskSlice, WrongMove
+from oncekeeper.node.coordinator.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.queues import KINDS
@@ -303,10 +303,11 @@ def report(number: int, count: int) -> Report:
     return Report(number, (Part(0, count, Ended.DONE),), 1, 1, 1, 1)
 
 
-def hand_over(working: Working, now_ms: int) -> int:
+def hand_over(working: Working, now_ms: int, lease: int = 0) -> int:
     """Hands a task of app.work to the workers, and returns the number of its Work."""
     one = piece("default", 1)
     one.state = SliceState.CLAIMING
+    one.seat = Seat(lease, f"w/{lease}", "io", 1) if lease else None
     work = make_work(0, Mode.RUN, one, 1, 1, handler("app.work"))
     (dispatch,) = working.hand_over(one, work, session=1, chunk=1, now_ms=now_ms, wall_ms=0)
     return dispatch.work.number
@@ -323,6 +324,19 @@ def test_tasks_that_only_wait_for_the_workers_are_not_stuck_but_overtaken_ones_a
     working.reported(report(works[0], 1), now_ms=1_000)
     assert working.stuck(now_ms=1_000) == frozenset()
     assert working.stuck(now_ms=1_250) == {"app.work"}, "nothing came back any more"
+
+
+@pytest.mark.parametrize(("lease", "stuck"), [(1, {"app.work"}), (2, set())])
+def test_a_task_at_a_remote_worker_is_overtaken_only_by_tasks_of_that_worker(
+    lease: int, stuck: set[str]
+) -> None:
+    working = Working(itertools.count(1))
+    hand_over(working, now_ms=0, lease=1)
+    for now_ms in (250, 500):
+        working.reported(report(hand_over(working, now_ms, lease), 1), now_ms)
+        found = working.stuck(now_ms)
+    assert found == stuck
+    assert working.stuck(now_ms=750) == {"app.work"}, "nothing came back any more"
 
 
 def test_a_length_is_learned_within_a_hundred_tasks_and_does_not_change_back_and_forth() -> None:
