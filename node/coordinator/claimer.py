@@ -12,12 +12,13 @@ from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.dead_letters import under_own_ids
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
-from oncekeeper.node.coordinator.in_flight import STUCK_MS, Claiming, Ticket
+from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.pasts import by_past
 from oncekeeper.node.coordinator.settlements import Closing
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
 from oncekeeper.raft.ledger.limits import Scopes
 

@@ -13,7 +13,7 @@ Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects 
 
 *Long* tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
 these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
-the workers (``Working.stuck`` in in_flight.py), its handler counts as long, too.
+the workers (``Working.stuck`` in working.py), its handler counts as long, too.
 """
 
 from __future__ import annotations

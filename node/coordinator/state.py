@@ -13,7 +13,7 @@ from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.fleet import Fleet
 from oncekeeper.node.coordinator.forwarder import Forwarder
-from oncekeeper.node.coordinator.in_flight import ClaimedIds, Working
+from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
@@ -24,6 +24,7 @@ from oncekeeper.node.coordinator.settlements import Closings
 from oncekeeper.node.coordinator.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
+from oncekeeper.node.coordinator.working import Working
 
 
 class CoordinatorState:

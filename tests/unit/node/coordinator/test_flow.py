@@ -12,7 +12,6 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.fair_queues import PRIORITY_MS, FairQueues
 from oncekeeper.node.coordinator.fleet import Fleet
-from oncekeeper.node.coordinator.in_flight import Working
 from oncekeeper.node.coordinator.lane import Lane
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.learned_classes import (
@@ -27,6 +26,7 @@ from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, MoreToRead
 from oncekeeper.node.coordinator.settlements import make_work
 from oncekeeper.node.coordinator.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
+from oncekeeper.node.coordinator.working import Working
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.queues import KINDS

@@ -1,0 +1,155 @@
+"""What was handed to workers and not reported on yet (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.settlements import Closing
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
+from oncekeeper.worker.messages import Ended, Report, Work
+
+STUCK_MS: Final = 250
+"""How long a task of a short handler may run before it counts as one that does not end."""
+
+
+class _Running(msgspec.Struct):
+    piece: TaskSlice
+    work: Work
+    session: int
+    claimed_ms: int
+    handed_ms: int
+    remaining: int
+    is_overtaken: bool = False
+    """Whether ``stuck`` has found this work unfinished after later work of its handler had come back."""
+
+    @property
+    def line(self) -> tuple[str, int]:
+        """Its handler, and the lease of its remote worker (0: this node's own workers)."""
+        return self.piece.batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
+
+
+class Working:
+    """The work that was handed to workers, each under the fence of its claim."""
+
+    def __init__(self, numbers: Iterator[int]) -> None:
+        self._numbers = numbers
+        self._running: dict[int, _Running] = {}
+        self._fronts: dict[tuple[str, int], int] = {}
+        """For each ``_Running.line``: the highest number of a Work that was reported on."""
+        self._reported_ms: dict[str, int] = {}  # by handler
+
+    def __bool__(self) -> bool:
+        return bool(self._running)
+
+    def hand_over(
+        self, piece: TaskSlice, whole: Work, session: int, chunk: int, now_ms: int, wall_ms: int
+    ) -> Iterator[m.Dispatch]:
+        """Splits a piece that the ledger granted into chunks, and dispatches each. ``whole``: the work for all of
+        it. ``session``: the holder of the claim, which is a lease if the piece has a seat."""
+        for at in range(0, piece.count, chunk):
+            part = piece.part(at, min(chunk, piece.count - at))
+            part.enter(SliceState.RUNNING)
+            part.turn = None
+            number = next(self._numbers)
+            work = msgspec.structs.replace(whole, number=number, ids=part.ids, bodies=part.bodies)
+            if whole.traceparents:
+                work = msgspec.structs.replace(work, traceparents=whole.traceparents[at : at + part.count])
+            self._running[number] = _Running(part, work, session, wall_ms, now_ms, part.count)
+            is_first = part.ready_ms and work.attempt == 1
+            yield m.Dispatch(work, m.Ready(part.batch.queue, part.ready_ms) if is_first else None, part.seat)
+
+    def adopt(self, piece: TaskSlice, work: Work, lease: int, now_ms: int, wall_ms: int) -> m.Dispatch:
+        """Follows tasks that a remote worker has got from another node."""
+        piece.enter(SliceState.RUNNING)
+        work = msgspec.structs.replace(work, number=next(self._numbers))
+        self._running[work.number] = _Running(piece, work, lease, wall_ms, now_ms, piece.count)
+        return m.Dispatch(work, None, piece.seat, is_adopted=True)
+
+    def unfollow(self, event: m.Unfollowed) -> list[TaskSlice]:
+        running = self._running[event.number]
+        running.remaining -= sum(count for _, count in event.runs)
+        if running.remaining == 0:
+            del self._running[event.number]
+        return [running.piece.part(at, count) for at, count in event.runs]
+
+    def stuck(self, now_ms: int) -> frozenset[str]:
+        """Returns the handlers with tasks that do not end. Call it every STUCK_MS.
+
+        Workers begin the work of a handler in the order in which they got it, and there may be more than they can
+        run in STUCK_MS. So work that only waits is not stuck. Work is stuck if later work came back before the last
+        look, or if nothing of the handler has come back for STUCK_MS.
+
+        Only work of the same remote worker counts as later work. Otherwise a worker that is cut off would make the
+        handler long for all others, until its lease has lapsed.
+        """
+        oldest = next(iter(self._running), inf)
+        self._fronts = {line: number for line, number in self._fronts.items() if number >= oldest}
+        before_ms = now_ms - STUCK_MS
+        found = set()
+        for number, running in self._running.items():
+            if running.handed_ms > before_ms:
+                break  # all further work was handed over even later
+            handler = running.piece.batch.handler
+            if self._reported_ms.get(handler, before_ms) <= before_ms or running.is_overtaken:
+                found.add(handler)
+            elif number < self._fronts.get(running.line, 0):
+                running.is_overtaken = True
+        return frozenset(found)
+
+    def pieces(self) -> list[TaskSlice]:
+        return [running.piece for running in self._running.values()]
+
+    def claimed_ms(self, task_id: TaskId) -> int:
+        """Returns when a task was handed over (epoch); 0 if no worker has it."""
+        return next((each.claimed_ms for each in self._running.values() if each.piece.holds(task_id)), 0)
+
+    def piece(self, report: Report) -> TaskSlice:
+        """Returns the piece that was handed over in the reported Work."""
+        return self._running[report.number].piece
+
+    def reported(self, report: Report, now_ms: int) -> list[tuple[Closing, Ended]]:
+        """Returns, for each part of the report, the claim that can be settled now, and how the part ended."""
+        running = self._running[report.number]
+        line = running.line
+        self._fronts[line] = max(self._fronts.get(line, 0), report.number)
+        self._reported_ms[running.piece.batch.handler] = now_ms
+        running.remaining -= sum(part.count for part in report.parts)
+        if running.remaining == 0:
+            del self._running[report.number]
+        ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
+        claimed_ms = running.claimed_ms
+        if running.piece.seat is not None and report.started_ms:
+            claimed_ms = min(
+                claimed_ms, report.started_ms
+            )  # an adopted task began before this node knew of it
+        return [
+            (
+                Closing(
+                    running.piece.part(part.at, part.count),
+                    running.work.fence,
+                    running.session,
+                    running.work.attempt,
+                    claimed_ms,
+                    started_ms=report.started_ms,
+                    ended_ms=report.ended_ms,
+                    run_us=report.busy_us / ran if ran else 0,
+                    results=part.results,
+                    error=part.error,
+                    trace=part.trace,
+                    cause=part.cause,
+                    number=report.number,
+                    number_at=part.at,
+                    start_by_ms=running.work.start_by_ms,
+                    delay_ms=part.again_ms,
+                    culprit=part.culprit,
+                ),
+                part.ended,
+            )
+            for part in report.parts
+        ]
