@@ -191,7 +191,9 @@ class Fleet:
                     # Both go to the end, so that workers and groups take turns.
                     workers[lease] = workers.pop(lease)
                     self._groups[name] = self._groups.pop(name)
-                    return Seat(lease, worker.name, lane, parts), min(room, -(-count // len(workers)))
+                    # Tasks are spread, but not in less than a slot takes: each worker costs a claim and a message.
+                    spread = max(-(-count // len(workers)), SLOT // parts)
+                    return Seat(lease, worker.name, lane, parts), min(room, count, spread)
         return None
 
     def _rivals(self, group: _Group, lane: str) -> list[str]:

@@ -53,6 +53,11 @@ def test_few_tasks_are_spread_over_the_workers():
     assert fill(fleet_of(*(worker(lease, 8) for lease in range(4))), tasks(4)) == dict.fromkeys(range(4), 1)
 
 
+def test_short_tasks_fill_a_slot_of_one_worker_before_the_next_gets_some():
+    fleet = fleet_of(*(worker(lease, 8) for lease in range(100)))
+    assert fill(fleet, tasks(50), parts=2) == {0: 20, 1: 20, 2: 10}
+
+
 def test_slots_that_other_nodes_use_are_taken_only_when_those_have_freed_them():
     fleet = fleet_of(worker(1, 8))
     fleet.others_use("n2", NodeLoad({(1, "io", True): 6 * SLOT}))
