@@ -29,6 +29,8 @@ ASK_TIMES = 5
 
 
 class BenchNodes(NodeProcesses):
+    """Without ``app`` the nodes only coordinate."""
+
     def __init__(self, cluster: ClusterDirectory, app: str) -> None:
         super().__init__(cluster)
         self._app = app
@@ -44,7 +46,7 @@ class BenchNodes(NodeProcesses):
 
     def start(self) -> None:
         for name in self.names:
-            self.start_node(name, {"app": self._app})
+            self.start_node(name, {"app": self._app, "coordinate_only": "false" if self._app else "true"})
 
     def wait_for_work(self, is_kafka: bool) -> None:
         """Waits until every node takes its share of the tasks."""

@@ -40,13 +40,13 @@ ON_NODES: dict[str, Callable[[BenchPlan, BenchNodes], list[BenchRow]]] = {
     "size": size,
     "charts": charts,
     "failover": failover,
-    "workers": remote_workers,  # last, because the nodes remember that they have had remote workers
 }
 """The groups that are measured on one cluster, one after the other."""
 MEMORY = "memory"  # needs no cluster
 LIVE = "live"  # its nodes run an application of its own
 SEARCH = "search"  # it fills the log while no node runs
-GROUPS = (LIVE, *ON_NODES, SEARCH, MEMORY)
+WORKERS = "workers"  # after ON_NODES, because a cluster remembers that it has had remote workers
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -124,6 +124,9 @@ def _rows_of_nodes(
                     with Client(cluster.dir) as client:
                         bench_app.app.use(client)
                         yield from _named(group, measure(plan, nodes))
+    if WORKERS in groups:
+        report(WORKERS)
+        yield from _named(WORKERS, remote_workers(plan, cluster))
     if SEARCH in groups:
         report(SEARCH)
         yield from _named(SEARCH, search(plan, cluster))

@@ -1,5 +1,5 @@
 """The group ``workers`` of the bench. Its workers are real processes on this machine, with TLS and all defaults
-but ``--threads``."""
+but ``--threads``. The nodes only coordinate, except where remote workers are compared with their own."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from oncekeeper.chaos.bench import app as nodes_app
 from oncekeeper.chaos.bench.counting import starts, starts_so_far, wait_for_starts
 from oncekeeper.chaos.bench.latency import WAIT_S_MAX, start_times
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median, rounded, spread
-from oncekeeper.chaos.bench.nodes import READY_S_MAX, BenchNodes
+from oncekeeper.chaos.bench.nodes import APP as NODES_APP
+from oncekeeper.chaos.bench.nodes import READY_S_MAX, BenchNodes, running_nodes
 from oncekeeper.chaos.bench.processes import MB, ProcessMemory, family, memory, memory_alone
 from oncekeeper.chaos.bench.throughput import Throughput
 from oncekeeper.chaos.bench.workers import stand_ins
@@ -30,6 +32,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses, worker_environment
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.cores import usable_cores
+from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.spawning import spawn
 
 APP = "oncekeeper.chaos.bench.workers.app:app"
@@ -38,19 +41,30 @@ OPTIONS = ("--threads", str(THREADS))
 TURN_S = 1.0
 
 
-def remote_workers(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
-    app.use(nodes.client)
-    alone = resting_percent(plan, nodes)
-    rows: list[BenchRow] = []
-    with WorkerProcesses(nodes.cluster, APP, plan.home, plan.home / "workers") as workers:
+def remote_workers(plan: BenchPlan, cluster: ClusterDirectory) -> Iterator[BenchRow]:
+    with _running(plan, cluster, "") as (nodes, workers):
+        alone = resting_percent(plan, nodes)
         if plan.workers:
-            rows += _one_worker(plan, workers)
-            rows.append(_latency(plan, nodes, workers))
-            rows += _many_workers(plan, nodes, workers, alone)
-    if plan.stand_ins:
-        rows += _stand_ins(plan, nodes, alone)
-    nodes.forget_client()
-    return rows
+            yield from _one_worker(plan, workers)
+            yield from _many_workers(plan, nodes, workers, alone)
+        if plan.stand_ins:
+            yield from _stand_ins(plan, nodes, alone)
+    if plan.workers:
+        with _running(plan, cluster, NODES_APP) as (nodes, workers):
+            yield _latency(plan, nodes, workers)
+
+
+@contextmanager
+def _running(
+    plan: BenchPlan, cluster: ClusterDirectory, nodes_run: str
+) -> Iterator[tuple[BenchNodes, WorkerProcesses]]:
+    with (
+        running_nodes(cluster, plan.is_kafka, nodes_run) as nodes,
+        WorkerProcesses(cluster, APP, plan.home, plan.home / "workers") as workers,
+    ):
+        for each in (app, nodes_app.app):
+            each.use(nodes.client)
+        yield nodes, workers
 
 
 def _one_worker(plan: BenchPlan, workers: WorkerProcesses) -> Iterator[BenchRow]:
@@ -80,26 +94,6 @@ def _one_worker(plan: BenchPlan, workers: WorkerProcesses) -> Iterator[BenchRow]
         {"alone_mb": round(alone_mb, 1), **used.document()},
     )
     workers.stop(*workers.processes)
-
-
-def _latency(plan: BenchPlan, nodes: BenchNodes, workers: WorkerProcesses) -> BenchRow:
-    """Each node is the gateway of one worker. So of three nodes' tasks, two in three pass another node."""
-    for node in nodes.names:
-        workers.start(f"at-{node}", *OPTIONS, nodes=[node])
-    workers.wait_connected()
-    turn = dataclasses.replace(plan, latency_s=min(TURN_S, plan.latency_s))
-    own: list[float] = []
-    remote: list[float] = []
-    for _ in range(round(plan.latency_s / turn.latency_s)):
-        own += start_times(turn, nodes_app.start_io)[0]
-        remote += start_times(turn, remote_start)[0]
-    workers.stop(*workers.processes)
-    ours, theirs = spread(own), spread(remote)
-    return BenchRow(
-        f"submit → start, {plan.latency_per_s}/s, remote and (the nodes' own) workers in turns",
-        ", ".join(f"{part} {theirs[part]:.2f} ms ({ours[part]:.2f})" for part in ("p50", "p99")),
-        {"own": {"ms": rounded(own), **ours}, "remote": {"ms": rounded(remote), **theirs}},
-    )
 
 
 def _many_workers(
@@ -157,3 +151,23 @@ def _stand_ins(plan: BenchPlan, nodes: BenchNodes, alone: Mapping[str, float]) -
     finally:
         process.kill()
         process.wait()
+
+
+def _latency(plan: BenchPlan, nodes: BenchNodes, workers: WorkerProcesses) -> BenchRow:
+    """Each node is the gateway of one worker. So of three nodes' tasks, two in three pass another node."""
+    for node in nodes.names:
+        workers.start(f"at-{node}", *OPTIONS, nodes=[node])
+    workers.wait_connected()
+    turn = dataclasses.replace(plan, latency_s=min(TURN_S, plan.latency_s))
+    own: list[float] = []
+    remote: list[float] = []
+    for _ in range(round(plan.latency_s / turn.latency_s)):
+        own += start_times(turn, nodes_app.start_io)[0]
+        remote += start_times(turn, remote_start)[0]
+    workers.stop(*workers.processes)
+    ours, theirs = spread(own), spread(remote)
+    return BenchRow(
+        f"submit → start, {plan.latency_per_s}/s, remote and (the nodes' own) workers in turns",
+        ", ".join(f"{part} {theirs[part]:.2f} ms ({ours[part]:.2f})" for part in ("p50", "p99")),
+        {"own": {"ms": rounded(own), **ours}, "remote": {"ms": rounded(remote), **theirs}},
+    )
