@@ -39,7 +39,7 @@ from oncekeeper.worker.left_behind import LeftBehind
 from oncekeeper.worker.messages import TOO_LATE, Ended, Mode, Part, Report, ttr_text
 from oncekeeper.worker.room import Room, SharedMemory
 from oncekeeper.worker.threads import HandlerThreads
-from oncekeeper.worker.throttle import SLOW_S, Throttle
+from oncekeeper.worker.throttle import CROWD, SLOW_S, Throttle
 from oncekeeper.worker.work_journal import (
     CELL_COUNT,
     THREAD_CELLS,
@@ -49,6 +49,8 @@ from oncekeeper.worker.work_journal import (
 )
 
 MEASURE_S = 0.05
+CALM_MEASURE_S = 0.25  # while a few threads only wait, measuring would cost more than they do
+CALM_SHARE = 0.05
 PULSE_S = 1.0
 DOUBT_LOOK_S = (
     2.0  # how often to look whether an interrupted task can be reported; usually the process ends first
@@ -98,6 +100,7 @@ class IoRunner:
         self._ended: deque[End] = deque()
         self._waking = False
         self._room = Room(threads_max, memory_bytes_max, room_min)
+        self._has_fixed_room = threads_max <= room_min and threads_max < CROWD  # also for the throttle
         self._throttle = Throttle(threads_max)
         self._room.limit_to(self._throttle.limit)
         self._threads = HandlerThreads(
@@ -116,6 +119,7 @@ class IoRunner:
         self._left_behind.watch(loop)
         self._looking = False
         self._measured_s = 0.0  # when the room was measured last; 0: it is not measured now
+        self._measure_after_s = MEASURE_S
         self._computed_s = 0.0  # processor time of this process until then
         self._memory = SharedMemory(rss_bytes(os.getpid()))
         self._waiting: deque[Batch] = deque()  # with coroutines that have not started
@@ -197,22 +201,25 @@ class IoRunner:
         self._journal.turn()
         before_s, computed_s = self._measured_s, self._computed_s
         self._measured_s, self._computed_s = time.monotonic(), time.process_time()
+        due_after_s, self._measure_after_s = self._measure_after_s, MEASURE_S
         room = self._room.tasks
         self._apply_throttle()
         if before_s:
             took_s = self._measured_s - before_s
-            # This call was due after MEASURE_S. If it is late, the thread has waited for the interpreter or for a
+            # This call was due after that time. If it is late, the thread has waited for the interpreter or for a
             # processor. That delay counts as used time, because more tasks would only make it longer.
-            share = (self._computed_s - computed_s + took_s - MEASURE_S) / took_s
+            share = (self._computed_s - computed_s + took_s - due_after_s) / took_s
             threads = self._threads.running
             running = threads + len(self._coroutines)
             self._room.measured(threads, share, self._memory.measured(running, rss_bytes(os.getpid())))
             if not running and not self._batches and self._room.is_least:
                 self._measured_s = 0.0
+            elif share < CALM_SHARE and self._has_fixed_room:
+                self._measure_after_s = CALM_MEASURE_S
         if self._room.tasks != room:
             self._send((), self._room.tasks)
         if self._measured_s:
-            self._loop.call_later(MEASURE_S, self._measure)
+            self._loop.call_later(self._measure_after_s, self._measure)
 
     def _apply_throttle(self) -> None:
         now_s = time.clock_gettime_ns(BOOT_CLOCK) / 1e9

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
+import uvloop
 
 from oncekeeper.connection.discovery import find_cluster, tls_context
 from oncekeeper.errors import NoCluster
@@ -102,7 +103,7 @@ def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> 
 def main(text: str) -> None:
     try:
         with journal_folder() as folder:
-            asyncio.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
+            uvloop.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
     except (NoCluster, NotWelcome, WorkerStartError) as error:
         sys.exit(f"error: {error}")
     except OSError as error:

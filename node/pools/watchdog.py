@@ -62,10 +62,12 @@ class WorkerWatchdog:
         """Looks for processes that use too much memory. Also checks idle ones, because short tasks may have made
         them grow."""
         self._weighing = None
+        waits_s = []
         for slot in self._slots():
             if slot.process is None or slot.memory is None or not (slot.handed or slot.ready):
                 continue
             rss = rss_bytes(slot.process.pid)
+            waits_s.append(slot.memory.look_s(rss))
             declared = max((each.info.memory_bytes for each in slot.handed.values()), default=0)
             size = slot.memory.judge(
                 rss, declared if slot.is_single else 0, asyncio.get_running_loop().time()
@@ -79,7 +81,7 @@ class WorkerWatchdog:
                 if self._scan is None:
                     self._look_in(SCAN_S_MIN)
         if any(slot.handed for slot in self._slots()):
-            self._weighing = asyncio.get_running_loop().call_later(LOOK_S, self._weigh)
+            self._weighing = asyncio.get_running_loop().call_later(min(waits_s, default=LOOK_S), self._weigh)
 
     def _look(self) -> None:
         """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""

@@ -26,3 +26,8 @@ def test_what_a_running_task_has_declared_comes_on_top() -> None:
 def test_an_application_that_is_larger_than_the_bound_has_room_for_its_tasks() -> None:
     bound = MemoryBound(1000 * MIB, 1500 * MIB)
     assert [bound.judge(size * MIB, 0, 0) for size in (1800, 1900, 2001)] == [Size.FITS, Size.NEAR, Size.OVER]
+
+
+def test_a_process_is_looked_at_more_often_the_nearer_it_is_to_its_bound() -> None:
+    bound = MemoryBound(2000 * MIB, 50 * MIB)
+    assert [bound.look_s(size * MIB) for size in (50, 1288, 1700, 3000)] == [0.25, 0.125, 0.05, 0.05]
