@@ -175,6 +175,7 @@ class Recovery:
                 await asyncio.sleep(LEASE_MS / 1000)
             if not self.note.is_exact:
                 at_ms = begun.horizon_ms if has_horizon else max(noted_ms, now_ms)
+        await self._outwait_workers()
         before = self.ledger.applied_index
         is_whole = begun.reach.is_whole_for(self.ledger.counts().allocated, self.ledger.now_ms)
         has_reach = has_horizon and is_whole and self.log_keeps_reach
@@ -260,6 +261,15 @@ class Recovery:
             )
             await self.proposer.propose(some)
             leaps -= len(some)
+
+    async def _outwait_workers(self) -> None:
+        """Waits until remote workers have stopped their tasks. They outlive the nodes by one lease, and no node
+        renews a lease now. Otherwise a check could be asked, or a task run again, while a worker still runs it."""
+        if self.ledger.codes or self.config.coordinate_only:
+            leases_ms = (lease.timeout_ms for lease in self.ledger.leases.values())
+            wait_s = max([self.config.worker_lease_ms, *leases_ms]) / 1000
+            _log.warning("the recovery waits %g s, until the leases of remote workers have ended", wait_s)
+            await asyncio.sleep(wait_s)
 
     async def _close_sessions(self) -> None:
         # Leases, too. Their workers have forgotten tasks that this ledger still has as claimed.

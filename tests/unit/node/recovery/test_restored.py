@@ -85,7 +85,7 @@ class Restored:
         self.log.append([batch(Ids(((1, 5),)), COPIED_MS), batch(Ids((), (KEY,)), COPIED_MS)])
         self.log.append([batch(Ids(((9, 1),)), RESTORED_MS + 1)])
         RestoreNote(folder).write(RESTORED_MS)
-        config = SimpleNamespace(node_id="n1", http="127.0.0.1:1", peers={"n1": None})
+        config = SimpleNamespace(node_id="n1", http="127.0.0.1:1", peers={"n1": None}, coordinate_only=False)
 
         async def run(work: Callable[[MemoryLog], Any]) -> Any:
             return work(self.log)
