@@ -45,6 +45,7 @@ from oncekeeper.chaos.invariants.replicas import (
 from oncekeeper.chaos.invariants.suspects import (
     no_suspect_waits_where_evidence_exists,
     one_testimony_each,
+    only_the_holder_causes_doubt,
     testimony_tells_the_truth,
 )
 from oncekeeper.chaos.invariants.tasks import (
@@ -112,7 +113,12 @@ INVARIANTS = (
     Invariant(
         9,
         "doubt is settled by evidence, once",
-        (one_testimony_each, testimony_tells_the_truth, no_suspect_waits_where_evidence_exists),
+        (
+            one_testimony_each,
+            only_the_holder_causes_doubt,
+            testimony_tells_the_truth,
+            no_suspect_waits_where_evidence_exists,
+        ),
     ),
     Invariant(10, "replicas agree, terms have one leader", (replicas_agree, one_leader_a_term)),
     Invariant(11, "what was acknowledged survives", (what_was_acknowledged_survives,)),

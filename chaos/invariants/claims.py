@@ -63,6 +63,8 @@ def starts_follow_their_claims(history: History) -> list[str]:
                 f"{id_text(start.id)}: started {(claim.returned_ns - start.t_ns) / MS:.1f} ms before "
                 f"its claim under {start.fence} was answered"
             )
+        if claim.lease:
+            continue  # a remote worker's tasks may start after the session of their node has ended
         until = [until for t_ns, until in ends.get((claim.process, claim.session), ()) if t_ns <= start.t_ns]
         if until and start.t_ns > max(until):
             wrong.append(

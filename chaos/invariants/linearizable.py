@@ -100,7 +100,7 @@ def _fits(
     the answer."""
     outcome = asked.outcome
     assert outcome is not None
-    under = (asked.fence, asked.session)
+    under = (asked.fence, asked.holder)
     is_open = any(each.state is LifeStage.CLAIMED and each[2:] == under for each in standings)
     if asked.kind == "SETTLE":
         taken = (asked.index, asked.id, asked.fence) in settled
@@ -111,15 +111,16 @@ def _fits(
         if taken or (outcome is Outcome.FENCED and is_open):
             return False
     if outcome is Outcome.GRANTED:
-        return is_open
+        return is_open and sessions.may_be_open(asked.session, asked.index)
     if outcome is Outcome.LAPSED:
-        return sessions.may_be_closed(asked.session, asked.index)
+        return any(sessions.may_be_closed(each, asked.index) for each in (asked.session, asked.holder))
     if outcome is Outcome.FENCED:
         return asked.kind == "SETTLE" or any(
             each.state is LifeStage.SUSPECT and each.fence != asked.fence for each in standings
         )
     if outcome is Outcome.HELD and asked.kind == "CLAIM":
-        return any(each.state is LifeStage.CLAIMED and each.session != asked.session for each in standings)
+        claims = (each for each in standings if each.state is LifeStage.CLAIMED)
+        return any(asked.lease or each.session != asked.session for each in claims)
     states = _TAKEN.get(asked.result or asked.kind, ()) if outcome is Outcome.SETTLED else _FITS[outcome]
     return any(each.state in states for each in standings)
 
@@ -151,7 +152,7 @@ def the_log_keeps_the_order_of_time(history: History) -> list[str]:
 
 
 def claims_are_of_open_sessions(history: History) -> list[str]:
-    """3: no claim is granted to a session that has ended, or was never opened."""
+    """3: no claim is granted to a session or lease that has ended, or was never opened."""
     sessions = Sessions(history)
     return [
         f"{id_text(each.id)}: granted at index {each.index} to session {each.session}, which is not open"

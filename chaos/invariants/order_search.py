@@ -97,15 +97,15 @@ def _search(events: Sequence[_Timed]) -> str:
 
 
 def _answered(task: _Task, asked: h.Operation) -> Iterator[_Task]:
-    is_open = task == (LifeStage.CLAIMED, asked.fence, asked.session)
+    is_open = task == (LifeStage.CLAIMED, asked.fence, asked.holder)
     match asked.outcome:
         case Outcome.GRANTED:
-            yield from _granted(task, asked.fence, asked.session)
+            yield from _granted(task, asked.fence, asked.holder)
         case Outcome.SETTLED:
             if task.fence == asked.fence and (is_open or task.state is not LifeStage.CLAIMED):
                 yield _settled(task, asked.result if isinstance(asked.result, Result) else Result.DONE)
         case Outcome.HELD:
-            if task.state is LifeStage.CLAIMED and task.holder != asked.session:
+            if task.state is LifeStage.CLAIMED and (asked.lease or task.holder != asked.session):
                 yield task
         case Outcome.FENCED:
             if not is_open:

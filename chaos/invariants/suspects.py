@@ -42,6 +42,24 @@ def testimony_tells_the_truth(history: History) -> list[str]:
     return wrong
 
 
+def only_the_holder_causes_doubt(history: History) -> list[str]:
+    """9: a claim becomes a suspect only if its own session or lease ends, or reports a doubt. So the end of a node
+    leaves the tasks of remote workers alone, and the end of a worker those of all others."""
+    holders = {
+        (each.id, each.fence): each.session for each in history.decisions if isinstance(each, h.Claimed)
+    }
+    names = {each.session: each.node for each in history.sessions}
+    ends = {each.session: each.index for each in history.sessions if each.why}
+    return [
+        f"{id_text(each.id)} under {each.fence}: in doubt because of {each.node} ({each.why}) at index "
+        f"{each.index}, and was claimed for {names[holder]}"
+        for each in history.decisions
+        if isinstance(each, h.Suspected)
+        and (holder := holders.get((each.id, each.fence), 0)) in names
+        and (each.node != names[holder] or (each.why != "doubt" and ends.get(holder) != each.index))
+    ]
+
+
 def no_suspect_waits_where_evidence_exists(history: History) -> list[str]:
     """9: at the end no suspect waits that could have been decided without a person."""
     return [

@@ -19,6 +19,7 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.raft.ledger.commands import Fact, Result, Verdict
+from oncekeeper.raft.ledger.state import LEASES_FROM
 from oncekeeper.raft.ledger.suspects import TESTIMONY
 
 
@@ -43,7 +44,7 @@ class Standing(NamedTuple):
     fence: int = 0
     """The fence of the last claim; 0: there was none."""
     session: int = 0
-    """The session that made the last claim."""
+    """The session or lease that has held the last claim."""
 
 
 UNTOUCHED = Standing(0, LifeStage.NEW)
@@ -130,6 +131,8 @@ class TaskLife:
 
     def _claimed(self, claim: h.Claimed) -> None:
         if self.state is LifeStage.CLAIMED and (claim.fence, claim.session) == (self.fence, self.session):
+            if claim.session > LEASES_FROM:
+                self._bad(claim, "was already granted for this remote worker")
             return  # the same session asked again, and got the same answer
         if self.state not in (LifeStage.NEW, LifeStage.WAITING):
             self._bad(claim, "may not be claimed")

@@ -95,6 +95,7 @@ class Claimed(HistoryEvent, frozen=True):
     fence: int
     attempt: int
     session: int
+    """The holder of the claim: a node's session, or the lease of a remote worker."""
     t_ns: int = 0
 
 
@@ -165,7 +166,8 @@ Decision = Claimed | Settled | Suspected | Testified | Ruled | Cancelled | Reviv
 
 
 class SessionChanged(HistoryEvent, frozen=True):
-    """A node's session was opened (``why`` is empty), or closed: "left", "lapsed" or "replaced"."""
+    """A node's session or a remote worker's lease was opened (``why`` is empty), or closed: "left", "lapsed" or
+    "replaced"."""
 
     index: int
     session: int
@@ -198,6 +200,12 @@ class Operation(HistoryEvent, frozen=True):
     outcome: Outcome | None = None
     index: int = 0
     """The index of the entry that gave the answer, which is the first one with this proposal; 0: unknown."""
+    lease: int = 0
+    """For a claim: the remote worker for which the session has asked; 0: for itself."""
+
+    @property
+    def holder(self) -> int:
+        return self.lease or self.session
 
 
 class Lease(HistoryEvent, frozen=True):

@@ -46,15 +46,16 @@ def answered(call: Call, returned_ns: int, index: int, answers: Sequence[c.Answe
                     each.result,
                     span.outcome,
                     index,
+                    each.lease,
                 )
 
 
 def _asked(call: Call, command: c.Command) -> Iterator[Operation]:
     process, op, called_ns = call.process, call.op, call.called_ns
     match command:
-        case c.Claim(session, ids):
+        case c.Claim(session, ids, lease=lease):
             for task_id in ids:
-                yield Operation(process, op, "CLAIM", task_id, session, called_ns)
+                yield Operation(process, op, "CLAIM", task_id, session, called_ns, lease=lease)
         case c.Settle(session, settlements):
             for each in settlements:
                 for task_id in each.ids:

@@ -85,11 +85,11 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
         if not isinstance(answer, c.Answered):
             continue
         match command:
-            case c.Claim(session, ids):
+            case c.Claim(session, ids, lease=lease):
                 for part, span in _parts(ids, answer):
                     if span.outcome is c.Outcome.GRANTED:
                         for task_id in part:
-                            yield h.Claimed(index, task_id, span.fence, span.detail, session)
+                            yield h.Claimed(index, task_id, span.fence, span.detail, lease or session)
             case c.Settle(_, settlements):
                 yield from _settled(index, settlements, answer)
             case c.Revive(ids):

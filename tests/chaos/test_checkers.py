@@ -18,6 +18,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Fact, Outcome, Result, Verdict
+from oncekeeper.raft.ledger.state import LEASES_FROM
 
 S = 1_000_000_000
 
@@ -402,6 +403,46 @@ def test_what_is_revived_twice_held_back_or_cancelled_and_revived_is_no_violatio
         history.operations.append(early)
     history.counted = h.Counted(executed=5, dead=1, cancelled=0, suspect=0)
     assert wrong(history) == {}
+
+
+LEASE = LEASES_FROM + 1
+
+
+def with_a_worker() -> History:
+    """n1 claims task 7 for a remote worker, and is lost. Then the worker starts it, and n2 settles it."""
+    history = good()
+    history.submit([7], "check", t_ns=S)
+    history.placed.append(h.Placed(0, 6, 7))
+    history.sessions.insert(2, h.SessionChanged(7, LEASE, "w/1", 0, "", S))
+    history.decisions.insert(0, h.Claimed(10, 7, 10, 1, LEASE, 2 * S))
+    history.decisions.append(h.Settled(21, 7, 10, Result.DONE, 10 * S))
+    history.starts.append(h.Started(7, 10, 1, 7 * S))
+    history.effects.append(h.Effect(7, 10, 1, 7 * S + 1))
+    history.operations += [
+        h.Operation("n1/1", 1, "CLAIM", 7, 101, 2 * S - 9, 2 * S, 10, None, Outcome.GRANTED, 10, LEASE),
+        h.Operation("n2/2", 6, "CLAIM", 7, 102, 7 * S - 9, 7 * S, 0, None, Outcome.HELD, 16, LEASE),
+        h.Operation("n2/2", 7, "SETTLE", 7, LEASE, 10 * S - 9, 10 * S, 10, Result.DONE, Outcome.SETTLED, 21),
+    ]
+    history.counted = h.Counted(executed=5, dead=1, cancelled=1, suspect=0)
+    return history
+
+
+def test_the_task_of_a_remote_worker_may_outlive_the_node_that_has_claimed_it() -> None:
+    assert wrong(with_a_worker()) == {}
+
+
+def test_a_claim_for_a_remote_worker_must_not_be_granted_twice() -> None:
+    history = with_a_worker()
+    history.decisions.insert(-1, h.Claimed(21, 7, 10, 1, LEASE, 10 * S))
+    assert wrong(history) == {3: 1}
+
+
+def test_the_end_of_a_node_must_not_put_the_task_of_a_remote_worker_in_doubt() -> None:
+    history = with_a_worker()
+    history.decisions.insert(6, h.Suspected(13, 7, 10, "n1", 1, "lapsed", 6 * S))
+    assert checkers.violations(history)["only_the_holder_causes_doubt"] == [
+        "7 under 10: in doubt because of n1 (lapsed) at index 13, and was claimed for w/1"
+    ]
 
 
 def test_two_claims_of_one_proposal_keep_their_own_answers() -> None:
