@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from oncekeeper.dedup import suspects as suspect_values
 from oncekeeper.raft.ledger import claims as ledger_claims
+from oncekeeper.raft.ledger import leases as ledger_leases
 from oncekeeper.raft.ledger import queues as ledger_registry
 from oncekeeper.raft.ledger import schedules as ledger_schedules
 from oncekeeper.raft.ledger import sessions as ledger_sessions
@@ -19,6 +20,7 @@ from oncekeeper.raft.ledger import state as ledger_state
 from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger import tokens as ledger_tokens
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt
+from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_model import KINDS, random_steps, run
 
 small = st.integers(0, 119)
@@ -35,7 +37,7 @@ def test_the_ledger_says_and_does_what_a_naive_ledger_does(
 
 @pytest.mark.parametrize("seed", range(24))
 def test_long_random_histories_agree_also_with_a_replica_that_is_restored_again_and_again(seed: int) -> None:
-    run(random_steps(seed, 250), twin=seed % 2 == 0)
+    run(random_steps(seed, 250), twin=seed % 2 == 0, version=NEWEST if seed % 3 else 1)
 
 
 # ruff: noqa: E501 - a row of the table of planted bugs is one line
@@ -44,9 +46,17 @@ PLANTED = [
     # (what is wrong, module, correct text, planted text)
     ("a settle with an old fence is taken", ledger_claims, "elif value.fence != settlement.fence:", "elif False:"),
     ("any session may settle", ledger_claims, "if value.session != session:", "if False:"),
-    ("a live holder is robbed", ledger_claims, "if value.session != command.session:", "if False:"),
+    ("a live holder is robbed", ledger_claims, "if not value.session == command.session == _holder(state, command):", "if False:"),
     ("a retry runs early", ledger_claims, "if value.due_ms > state.now_ms:", "if False:"),
-    ("a lapsed session claims", ledger_claims, "if command.session not in state.sessions:", "if False:"),
+    ("a lapsed session claims", ledger_claims, "if command.session not in state.sessions or", "if"),
+    ("a lapsed lease gets claims", ledger_claims, "holder not in state.leases", "False"),
+    ("a claim for a lease is granted twice", ledger_claims, "value.session == command.session ==", "value.session =="),
+    ("a worker continues another's lease", ledger_leases, "known.node != command.name", "False"),
+    ("an older incarnation of a worker enlists", ledger_leases, "live.incarnation >= command", "live.incarnation == command"),
+    ("leases never lapse", ledger_sessions, "    lapse_leases(state)", "    pass"),
+    ("a snapshot forgets how many leases were given", ledger_snapshot, "= body.leases_given,", "= len(body.leases),"),
+    ("a closed letter is revived", ledger_registry, "elif isinstance(value, Closed):", "elif False:"),
+    ("a task that may still come is closed", ledger_registry, " and command.forgotten", ""),
     ("a retry does not count", ledger_claims, "claim.attempt + 1, now + settlement", "claim.attempt, now + settlement"),
     ("a stale attempt is granted", ledger_claims, "elif command.attempt > 1:", "elif False:"),
     ("a repeated id is counted twice", ledger_state, "if not repeats(ids):", "if True:"),

@@ -23,11 +23,13 @@ from oncekeeper.raft.ledger.commands import (
     Answered,
     Cancel,
     Claim,
+    Close,
     Command,
     Deleted,
     DeleteSchedule,
     Done,
     Effects,
+    Enlist,
     Event,
     Fact,
     Fire,
@@ -37,12 +39,15 @@ from oncekeeper.raft.ledger.commands import (
     Hold,
     Join,
     Joined,
+    Keep,
     Launched,
     Leave,
+    LettersClosed,
     Outcome,
     PauseSchedule,
     Proposal,
     PutSchedule,
+    RaiseVersion,
     Rejected,
     Renewed,
     Resolved,
@@ -63,12 +68,15 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
-from tests.support.ledger_naive import KEYS, NODES, NaiveLedger, One
+from oncekeeper.raft.ledger.versions import NEWEST
+from tests.support.ledger_naive import KEYS, NODES, WORKERS, Lease, NaiveLedger, One
 
 Step = tuple[int, int, int, int, int]
 
-KINDS = 27
+KINDS = 32
 """How many kinds of step there are; some commands are more than one, and so more frequent."""
+FIRST_KINDS = 27
+"""So many of them exist in the first version of the ledger."""
 
 SETTINGS = LedgerSettings(closed_retention_ms=20_000_000, keyed_retention_ms=10**12, tokens_per_proposer=8)
 
@@ -76,8 +84,9 @@ SETTINGS = LedgerSettings(closed_retention_ms=20_000_000, keyed_retention_ms=10*
 class Decoder:
     """Turns five small integers into a command that has something to do with the state."""
 
-    def __init__(self, model: NaiveLedger) -> None:
+    def __init__(self, model: NaiveLedger, kinds: int) -> None:
         self.model = model
+        self.kinds = kinds
         self.seen = [0, 1]  # sessions and fences that once were, and two that never were
         self.fences = [0, 1]
 
@@ -98,17 +107,24 @@ class Decoder:
         one = next((self.model.ids[each] for each in ids if each in self.model.ids), None)
         if one and one.session and c % 4:
             return one.session
-        live = sorted(self.model.sessions)
+        return self.among(self.model.sessions, c)
+
+    def among(self, holders: Iterable[int], c: int) -> int:
+        """Mostly one of these sessions or leases."""
+        live = sorted(holders)
         return live[c % len(live)] if live and c % 9 else self.seen[c % len(self.seen)]
 
     def command(self, step: Step) -> Command:
         kind, a, b, c, d = step
         ids = self.ids(a, b)
-        match kind % KINDS:
+        match kind % self.kinds:
             case 0 | 16:
                 node = NODES[a % 3]
                 return Join(
-                    node, self.model.highest.get(node, 1) + (0, 1, 0, -1, 0)[b % 5], 1000 + c % 3 * 1000
+                    node,
+                    self.model.highest.get(node, 1) + (0, 1, 0, -1, 0)[b % 5],
+                    1000 + c % 3 * 1000,
+                    speaks=NEWEST,
                 )
             case 1:
                 return Heartbeat(self.session(ids, c))
@@ -137,10 +153,21 @@ class Decoder:
                 )
             case 14:
                 return Cancel(ids, "me")
+            case 27:
+                continues = self.among(self.model.workers, d) if c % 4 == 0 else 0
+                code, handlers = bytes((d % 2,)) * 16, b"h" * (a % 5 > 0)
+                return Enlist(WORKERS[a % 2], b % 3, 1000 + c % 3 * 1000, continues, (), code, handlers)
+            case 28:
+                return Keep((self.among(self.model.workers, c), self.among(self.model.workers, d)))
+            case 29 | 30:
+                lease = self.among(self.model.workers, a)
+                return Claim(self.session(Ids(), c), ids, d % 3 if d % 4 == 0 else 0, lease=lease)
+            case 31:
+                return Close(ids, "me", "why", forgotten=c % 3 == 0)
             case 26:
                 return Hold(ids, d % 3 * 400)
             case 20 | 21 | 22 | 23 | 24 | 25:
-                return self.about_schedules(kind % KINDS, a, b, c, d)
+                return self.about_schedules(kind % self.kinds, a, b, c, d)
             case _:
                 return Revive(ids, "me")
 
@@ -201,6 +228,8 @@ def expanded_events(events: Iterable[Event]) -> Iterator[tuple[Any, ...]]:
                 yield from (("resolved", each, fence, verdict, by) for each in ids)
             case Freed(ids):
                 yield from (("freed", each) for each in ids)
+            case LettersClosed(ids, by, reason):
+                yield from (("letter closed", each, by, reason) for each in ids)
             case Deleted(ids, by):
                 yield from (("deleted", each, by) for each in ids)
             case ScheduleChanged(name):
@@ -245,6 +274,11 @@ def compare(ledger: Ledger, model: NaiveLedger) -> None:
     assert {number: lease.node for number, lease in model.sessions.items()} == {
         number: session.node for number, session in ledger.sessions.items()
     }
+    assert model.workers == {
+        number: Lease(each.node, each.incarnation, each.timeout_ms, each.expires_ms, each.code)
+        for number, each in ledger.leases.items()
+    }
+    assert sorted(ledger.codes) == model.codes
     assert ledger.now_ms == model.now_ms
     compare_schedules(ledger, model)
 
@@ -275,15 +309,21 @@ def history(seed: int) -> str:
     return f"{ledger.digest().hex()} {told.hexdigest()}"
 
 
-def run(steps: Iterable[Step], *, twin: bool = False, told: hashlib.blake2b | None = None) -> Ledger:
+def run(
+    steps: Iterable[Step], *, twin: bool = False, version: int = NEWEST, told: hashlib.blake2b | None = None
+) -> Ledger:
     """Apply the steps to both ledgers; AssertionError or LedgerCorrupt at the first difference.
 
     With ``twin`` a third one is restored from a snapshot now and then, and must agree in bytes.
+    ``version``: that of the ledger's rules, 1 or the newest.
     """
     ledger, model = Ledger(5, SETTINGS), NaiveLedger()
     other = Ledger(5, SETTINGS)
-    decoder = Decoder(model)
-    prelude = [AllocateIds(9), Join("n1", 1, 3000), Join("n2", 1, 2000)]
+    decoder = Decoder(model, KINDS if version == NEWEST else FIRST_KINDS)
+    prelude = [AllocateIds(9), Join("n1", 1, 3000, speaks=NEWEST), Join("n2", 1, 2000, speaks=NEWEST)]
+    if version == NEWEST:
+        raises = [RaiseVersion(each, ()) for each in range(2, NEWEST + 1)]
+        prelude = [*raises, *prelude, Enlist(WORKERS[0], 1, 3000, code=bytes(16), handlers=b"h")]
     pending = list(steps)
     index = 0
     while prelude or pending:
@@ -299,7 +339,7 @@ def run(steps: Iterable[Step], *, twin: bool = False, told: hashlib.blake2b | No
             while step[4] % 3 == 2 and pending:  # several commands in one entry, often about the same ids
                 before, step = step, pending.pop(0)
                 if step[3] % 2:
-                    kind = (6, 6, 9, 9, 13, 15, 14, 2)[step[0] % 8]
+                    kind = (6, 29, 9, 9, 13, 15, 14, 2)[step[0] % 8]
                     step = (kind, before[1], before[2], step[3], step[4])
                 commands.append(decoder.command(step))
                 expected.append(model.apply(index, commands[-1]))

@@ -12,9 +12,11 @@ from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
     Claim,
+    Close,
     Command,
     DeleteSchedule,
     Done,
+    Enlist,
     Fact,
     Fire,
     Gone,
@@ -22,11 +24,13 @@ from oncekeeper.raft.ledger.commands import (
     Hold,
     Join,
     Joined,
+    Keep,
     Launched,
     Leave,
     Outcome,
     PauseSchedule,
     PutSchedule,
+    RaiseVersion,
     Renewed,
     Result,
     Revive,
@@ -44,6 +48,8 @@ Said = tuple[Outcome, int, int]
 
 KEYS = tuple(bytes((number,)) * 16 for number in range(1, 5))
 NODES = ("n1", "n2", "n3")
+WORKERS = ("w/1", "w/2")
+LEASES_FROM = 2**48
 
 
 @dataclass(frozen=True)
@@ -69,6 +75,7 @@ class Lease:
     incarnation: int
     timeout_ms: int
     expires_ms: int
+    code: bytes = b""
 
 
 @dataclass
@@ -86,18 +93,26 @@ class Planned:
 
 @dataclass
 class NaiveLedger:
+    version: int = 1
     index: int = 0
     now_ms: int = 0
     timekeeper: str = ""
     next_id: int = 1
     last_session: int = 0
     sessions: dict[int, Lease] = field(default_factory=dict)
+    workers: dict[int, Lease] = field(default_factory=dict)
+    last_lease: int = LEASES_FROM
+    codes: list[bytes] = field(default_factory=list)
     highest: dict[str, int] = field(default_factory=dict)
     ids: dict[TaskId, One] = field(default_factory=dict)
     executed: set[TaskId] = field(default_factory=set)
     events: list[tuple[Any, ...]] = field(default_factory=list)
     schedules: dict[str, Planned] = field(default_factory=dict)
     firings: dict[tuple[str, int], Timetable] = field(default_factory=dict)
+
+    @property
+    def holders(self) -> dict[int, Lease]:
+        return self.sessions | self.workers
 
     def apply(self, index: int, command: Command) -> Any:
         self.index = index
@@ -107,10 +122,19 @@ class NaiveLedger:
             case Heartbeat(session):
                 if session not in self.sessions:
                     return Gone(session)
-                self.sessions[session].expires_ms = self.now_ms + self.sessions[session].timeout_ms
+                self.renew_session(session, self.sessions[session].timeout_ms)
                 return Renewed(self.now_ms)
+            case RaiseVersion(version):
+                self.version = version
+                return None
+            case Enlist():
+                return self.enlist(command)
+            case Keep(leases):
+                for lease in filter(self.workers.__contains__, leases):
+                    self.renew(lease)
+                return None
             case Leave(session):
-                if session not in self.sessions:
+                if session not in self.holders:
                     return Gone(session)
                 self.close(session, "left")
                 return None
@@ -120,8 +144,8 @@ class NaiveLedger:
                     if known:
                         return self.now_ms
                 self.now_ms += min(command.elapsed_ms, 1000)
-                for session in sorted(self.sessions):
-                    if self.sessions[session].expires_ms <= self.now_ms:
+                for session in sorted(self.holders):
+                    if self.holders[session].expires_ms <= self.now_ms:
                         self.close(session, "lapsed")
                 return self.now_ms
             case AllocateIds(count):
@@ -149,6 +173,8 @@ class NaiveLedger:
                 return [self.hold(command, each) for each in command.ids]
             case Revive():
                 return [self.revive(each) for each in command.ids]
+            case Close():
+                return [self.close_letter(command, each) for each in command.ids]
             case PutSchedule() | DeleteSchedule() | PauseSchedule() | Fire() | Launched():
                 return self.schedule(command)
         raise AssertionError(command)
@@ -173,6 +199,8 @@ class NaiveLedger:
                 if known.owner != owner:
                     return "rejected"
                 del self.schedules[name]
+                if self.version > 1:
+                    self.firings = {key: each for key, each in self.firings.items() if key[0] != name}
             case PauseSchedule(name, paused, _, now_ms):
                 if known is None:
                     return "rejected"
@@ -205,7 +233,7 @@ class NaiveLedger:
         lease = Lease(node, incarnation, command.timeout_ms, self.now_ms + command.timeout_ms)
         for session, live in list(self.sessions.items()):
             if live.node == node and live.incarnation == incarnation:
-                self.sessions[session] = lease
+                self.renew_session(session, command.timeout_ms)
                 return Joined(session, self.now_ms)
             if live.node == node:
                 self.close(session, "replaced")
@@ -215,8 +243,42 @@ class NaiveLedger:
         self.events.append(("opened", self.last_session, node, incarnation))
         return Joined(self.last_session, self.now_ms)
 
+    def renew_session(self, session: int, timeout_ms: int) -> None:
+        live = self.sessions[session]
+        least_ms = live.expires_ms + 1 if self.version > 1 else 0  # so that a Lapse can name one renewal
+        live.timeout_ms, live.expires_ms = timeout_ms, max(least_ms, self.now_ms + timeout_ms)
+
+    def enlist(self, command: Enlist) -> Any:
+        """Knows only codes of tokens for all queues."""
+        own = next((number for number, lease in self.workers.items() if lease.node == command.name), 0)
+        if command.continues:
+            return self.renew(own) if own == command.continues else Gone(command.continues)
+        if own and self.workers[own].incarnation == command.incarnation:
+            return self.renew(own)
+        if own and self.workers[own].incarnation > command.incarnation:
+            return Gone(0)
+        if command.code not in self.codes and not command.handlers:
+            return "rejected"
+        if own:
+            self.close(own, "replaced")
+        self.last_lease += 1
+        self.workers[self.last_lease] = Lease(
+            command.name, command.incarnation, command.timeout_ms, 0, command.code
+        )
+        self.forget_codes()
+        self.events.append(("opened", self.last_lease, command.name, command.incarnation))
+        return self.renew(self.last_lease)
+
+    def renew(self, lease: int) -> Joined:
+        self.workers[lease].expires_ms = self.now_ms + self.workers[lease].timeout_ms
+        return Joined(lease, self.now_ms)
+
+    def forget_codes(self) -> None:
+        self.codes = sorted({lease.code for lease in self.workers.values()}) or self.codes
+
     def close(self, session: int, why: str) -> None:
-        lease = self.sessions.pop(session)
+        lease = self.sessions.pop(session, None) or self.workers.pop(session)
+        self.forget_codes()
         self.events.append(("closed", session, lease.node, lease.incarnation, why))
         for each, one in self.ids.items():
             if one.state == "claimed" and one.session == session:
@@ -243,12 +305,13 @@ class NaiveLedger:
         return (Outcome.DEAD if one.state == "dead" else Outcome.CANCELLED), 0, 0
 
     def claim(self, command: Claim, each: TaskId) -> Said:
-        if command.session not in self.sessions:
+        lease = 0 if command.lease == command.session else command.lease
+        if command.session not in self.sessions or lease not in (0, *self.workers):
             return Outcome.LAPSED, 0, 0
         one = self.ids.get(each)
         stands = self.stands(each)
         mine = one is not None and one.state == "claimed" and one.session == command.session
-        if stands[0] is not Outcome.NEW and not mine:
+        if stands[0] is not Outcome.NEW and (lease or not mine):
             return stands
         attempt = one.attempt if one else 1
         if command.attempt not in (0, attempt):
@@ -259,7 +322,7 @@ class NaiveLedger:
             return Outcome.EARLY, 0, one.due_ms - self.now_ms
         if one and one.fence == self.index:
             return Outcome.EARLY, 0, 1
-        self.ids[each] = One("claimed", self.index, attempt, command.session)
+        self.ids[each] = One("claimed", self.index, attempt, lease or command.session)
         return Outcome.GRANTED, self.index, attempt
 
     def wait(self, each: TaskId, one: One, attempt: int, due_ms: int, how: str) -> None:
@@ -292,7 +355,7 @@ class NaiveLedger:
             elif result is Result.DEAD:
                 self.ids[each] = One("dead", one.fence, one.attempt)
             else:
-                lease = self.sessions[session]
+                lease = self.holders[session]
                 self.suspect(each, one, lease, "doubt")
                 self.ids[each] = replace(self.ids[each], testified=(lease.incarnation,))
                 self.events.append(("testified", each, one.fence, lease.node, Fact.STARTED))
@@ -307,7 +370,7 @@ class NaiveLedger:
             }[result]
             if not self.hear(each, one, one.incarnation, fact, settlement):
                 return Outcome.FENCED, 0, 0
-            return (Outcome.SETTLED if session in self.sessions else Outcome.LAPSED), 0, 0
+            return (Outcome.SETTLED if session in self.holders else Outcome.LAPSED), 0, 0
         same = (one.state, one.how, result) in (
             ("dead", "", Result.DEAD),
             ("waiting", "retry", Result.RETRY),
@@ -398,10 +461,24 @@ class NaiveLedger:
             self.events.append(("freed", each))
         return Outcome.SETTLED, 0, 0
 
+    def close_letter(self, command: Close, each: TaskId) -> Said:
+        one = self.ids.get(each)
+        stands = self.stands(each)
+        if stands[0] in (Outcome.HELD, Outcome.SUSPECT):
+            return Outcome.BUSY, 0, 0
+        if one and one.how == "closed":
+            return Outcome.SETTLED, 0, 0
+        is_forgotten = command.forgotten and one is None and stands[0] is Outcome.NEW
+        if stands[0] is not Outcome.DEAD and not is_forgotten:
+            return stands
+        self.ids[each] = One("cancelled", one.fence if one else 0, how="closed")
+        self.events.append(("letter closed", each, command.by, command.reason))
+        return Outcome.SETTLED, 0, 0
+
     def revive(self, each: TaskId) -> Said:
         one = self.ids.get(each)
         stands = self.stands(each)
-        if one and one.state in ("dead", "cancelled"):
+        if one and one.state in ("dead", "cancelled") and one.how != "closed":
             self.wait(each, one, 1, self.now_ms, "revived")
             return Outcome.SETTLED, 0, 0
         if stands[0] in (Outcome.HELD, Outcome.SUSPECT):
