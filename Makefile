@@ -116,6 +116,7 @@ nightly: $(STAMP) get-kafka get-oldest-kafka get-postgres ## three hours: many s
 	$(BIN)/oncekeeper simulate --seed $$(date +%Y%m%d)00000 --seeds 10000 --quiet
 	$(BIN)/oncekeeper simulate --nodes 5 --seeds 1000 --quiet
 	$(BIN)/oncekeeper simulate --long-lives --seeds 500 --quiet
+	$(BIN)/oncekeeper simulate --workers 3 --seeds 1000 --quiet
 	$(BIN)/oncekeeper simulate --limits --seeds 300 --quiet
 	$(BIN)/oncekeeper simulate --limits --long-lives --fault "a queue stays paused" --seeds 50 --quiet
 	$(BIN)/coverage run --data-file=$(NIGHTLY)/coverage --branch --include='dedup/*,node/*,raft/*,worker/*' \

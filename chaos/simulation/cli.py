@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 SEEDS_MAX = 10_000_000
 JOBS_MAX = 256
+WORKERS_MAX = 1_000
 
 
 def simulate(
@@ -57,6 +58,7 @@ def simulate(
     members: Annotated[
         bool, typer.Option("--members", help="Nodes are added, replaced and removed during each run.")
     ] = False,
+    workers: Annotated[int, typer.Option("--workers", help="Remote workers in each run; 0: by seed.")] = 0,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Failures and the summary only.")] = False,
     json: JsonOption = False,
 ) -> int:
@@ -70,6 +72,7 @@ def simulate(
     _check("seeds", count, 1, SEEDS_MAX)
     _check("seed", first, 0, 2**62)
     _check("jobs", jobs, 0, JOBS_MAX)
+    _check("workers", workers, 0, WORKERS_MAX)
     if nodes not in (0, 2, 3, 5):
         raise CliError(f"nodes={nodes} must be 2, 3 or 5 (0: by seed)", BAD_USAGE)
     if fault:
@@ -81,6 +84,7 @@ def simulate(
         long_lives=long_lives,
         members=members,
         limits=limits,
+        workers=workers,
     )
     jobs = jobs or usable_cores()
     chosen = range(first, first + count)

@@ -9,7 +9,7 @@ and effects alone.
 
 The older copies are snapshots, which a node cannot distinguish from its own disk.
 
-``run_survivor`` and ``run_cut`` simulate two other disasters with the same classes.
+``run_survivor``, ``run_cut`` and ``run_workers`` simulate other disasters with the same classes.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ import oncekeeper.chaos.simulation.world
 import oncekeeper.node.node
 import oncekeeper.node.recovery.recovery
 import oncekeeper.node.session.generation
+from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.disk import Disk
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
 from oncekeeper.chaos.simulation.machines.loop import SimulatedClock, current
@@ -204,6 +205,7 @@ class _Run:
         self.outcome = GenerationOutcome()
         self.programs = _Connection(self)
         self.first, self.second = _Site(self), _Site(self)
+        self.agents = SimulatedAgents(self.first.world, 2)
 
     def run(self) -> None:
         first, second, loss = self.first, self.second, self.loss
@@ -278,6 +280,35 @@ class _Run:
         site.cut_from_log()
         self._wait(lambda: len(site.working) == 3, 10)
         self._work(site, 0.5)
+        self._judge([])
+
+    def run_workers(self) -> None:
+        first, second = self.first, self.second
+        first.world.coordinate_only = second.world.coordinate_only = True
+        first.start()
+        self.agents.start()
+        self._wait(lambda: len(first.working) == 3 and len(first.working[0].ledger.leases) == 2, 10)
+        older_logs: list[bytes] = []
+        older: dict[str, Callable[[Machine], None]] = {}
+
+        def copy(*_: object) -> None:
+            end()
+            older_logs.append(self.database.serialize())
+            older.update({name: _snapshot(machine) for name, machine in first.nodes.machines.items()})
+
+        # In the copies, tasks are claimed that the workers will have run and forgotten.
+        end = first.world.watch("remote start", copy)
+        self._submit("quick", 20)
+        self._work(first, 2.0)
+        first.stop()
+        self._wait(lambda: False, 1.2)
+        self.database.deserialize(older_logs[0])
+        self.log_life += 1
+        for name, machine in second.nodes.machines.items():
+            older[name](machine)
+        self.agents.cluster = second.world
+        self._begin_again()
+        self._work(second, 3.0)
         self._judge([])
 
     def _pause(self, site: _Site, *, is_paused: bool) -> None:
@@ -400,6 +431,11 @@ def run_cut(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> Gen
     return _tell(_Run.run_cut, Disaster((KEPT,) * 3, KEPT), seed, plant)
 
 
+def run_workers(seed: int, plant: Callable[[], Any] = contextlib.nullcontext) -> GenerationOutcome:
+    """The nodes and the log are restored from a backup. The remote workers live on, and connect again."""
+    return _tell(_Run.run_workers, Disaster((OLDER,) * 3, OLDER), seed, plant)
+
+
 def _tell(
     story: Callable[[_Run], None], loss: Disaster, seed: int, plant: Callable[[], Any]
 ) -> GenerationOutcome:
@@ -416,5 +452,6 @@ def _tell(
         finally:
             run.first.nodes.close()
             run.second.nodes.close()
+            run.agents.close()
             current.end()
     return run.outcome

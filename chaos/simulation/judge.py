@@ -35,6 +35,7 @@ from oncekeeper.chaos.simulation.expected_dependents import DEPENDENTS, Expected
 from oncekeeper.chaos.simulation.expected_firings import ExpectedFirings
 from oncekeeper.chaos.simulation.expected_losses import ExpectedLosses
 from oncekeeper.chaos.simulation.expected_starts import ExpectedStarts
+from oncekeeper.chaos.simulation.expected_workers import ExpectedWorkers
 from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler
 from oncekeeper.chaos.simulation.run_record import RunRecord, error_text
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
@@ -75,6 +76,7 @@ class Judge(RunRecord):
         self.expected_starts = ExpectedStarts(self.lives, self.reached)
         self.expected_dependents = ExpectedDependents(self.lives, self.reached)
         self.expected_losses = ExpectedLosses(self)
+        self.expected_workers = ExpectedWorkers(self, self.lives)
         self.timetables = ExpectedFirings(self, late_ms)
         self.retry_due_ms: dict[TaskId, int] = {}
         self._log = log
@@ -247,6 +249,8 @@ class Judge(RunRecord):
             wrong = len(life.wrong)
             life.on(decision)
             self.expected_losses.on(decision)
+            if isinstance(decision, h.Suspected):
+                self.expected_workers.suspected(decision)
             self.events.append(
                 (t_ns, "ledger", type(decision).__name__.upper(), decision.id, _text(decision))
             )
@@ -258,9 +262,13 @@ class Judge(RunRecord):
             if isinstance(event, c.SessionOpened | c.SessionClosed):
                 why = f" {event.why}" if isinstance(event, c.SessionClosed) else ""
                 self.reached.add(type(event).__name__ + why)
-                if isinstance(event, c.SessionOpened):
+                if isinstance(event, c.LeaseOpened):
+                    self.expected_workers.opened(event)
+                elif isinstance(event, c.LeaseClosed):
+                    self.expected_workers.closed(event)
+                elif isinstance(event, c.SessionOpened):
                     self._happened("session opened", event.node)
-                if isinstance(event, c.SessionClosed) and event.why == "lapsed":
+                elif event.why == "lapsed":
                     self._lapsed(event)
                 text = f"{event.node} session {event.session} incarnation {event.incarnation}{why}"
                 self.note("ledger", type(event).__name__.upper(), None, f"{effects.index}: {text}")

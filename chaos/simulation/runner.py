@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import multiprocessing
 import shlex
 from collections.abc import Iterator, Sequence
@@ -115,6 +116,8 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
         words.append("--members")
     if options.limits:
         words.append("--limits")
+    if options.workers:
+        words.append(f"--workers {options.workers}")
     if options.fault:
         words.append(f"--fault {shlex.quote(options.fault)}")
     if outcome.kept_faults is not None and len(outcome.kept_faults) < len(outcome.faults):
@@ -123,6 +126,10 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
 
 
 # --- many -------------------------------------------------------------------------------------------------------
+
+
+def _begin() -> None:
+    gc.freeze()  # the collections between the runs need not look at the imported modules
 
 
 def _chunk(seeds: Sequence[int], options: RunOptions, plant: str) -> list[RunOutcome]:
@@ -137,7 +144,9 @@ def run_many(seeds: Sequence[int], options: RunOptions, plant: str, jobs: int) -
         return
     chunks = [seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)]
     # Spawn the processes, instead of forking them. Otherwise a run could depend on what this process did before.
-    with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(
+        jobs, mp_context=multiprocessing.get_context("spawn"), initializer=_begin
+    ) as pool:
         futures = [pool.submit(_chunk, chunk, options, plant) for chunk in chunks]
         try:
             for future in futures:

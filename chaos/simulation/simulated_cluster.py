@@ -23,6 +23,7 @@ from oncekeeper.chaos.simulation.expected_dependents import DEPENDENTS
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import ALL_DOWN, FIRING, MOVING
 from oncekeeper.chaos.simulation.faults.random_faults import RandomFaults
+from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.loop import current
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import Process
@@ -34,6 +35,7 @@ from oncekeeper.chaos.simulation.run_record import Violation, error_text
 from oncekeeper.chaos.simulation.users.burster import Burster
 from oncekeeper.chaos.simulation.users.chain_submitter import ChainSubmitter
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
+from oncekeeper.chaos.simulation.users.flooder import Flooder
 from oncekeeper.chaos.simulation.users.key_giver import KeyGiver
 from oncekeeper.chaos.simulation.users.member_changer import MemberChanger
 from oncekeeper.chaos.simulation.users.partner import Partner
@@ -60,6 +62,9 @@ COLLECT_EVERY = 8
 STEPS_MAX = 200_000
 """The most steps of a run. A normal run has a few thousand, and a run that is stuck for 40 s has tens of
 thousands."""
+STEPS_A_WORKER = 10_000
+FEW_WORKERS = 3
+"""So many remote workers are kept busy by the usual clients."""
 
 
 @dataclass
@@ -90,9 +95,10 @@ class SimulatedCluster:
         self.judge.history.forgets = options.long_lives
         self.log = world.log
         self.nodes = SimulatedNodes(world)
+        self.agents = SimulatedAgents(world, world.workers)
         self.clients = Clients(world)
         self.clients.people = self._people()
-        self.faults = RandomFaults(world, self.nodes)
+        self.faults = RandomFaults(world, self.nodes, self.agents)
         self._searched_for: set[Delayed] = set()
 
     @property
@@ -120,6 +126,8 @@ class SimulatedCluster:
             people.append(Pauser(clients))
         if self.seed % 10 == 9 or world.options.poison:
             people.append(Poisoner(clients, self.seed))
+        if world.workers > FEW_WORKERS:
+            people.append(Flooder(clients, self.seed))
         if self.seed % 5 == 4 or world.options.bursts:
             people.append(Burster(clients, self.seed))
         if (self.seed % 11 in (7, 9) and not world.options.long_lives) or world.options.writer:
@@ -138,6 +146,7 @@ class SimulatedCluster:
         world = self.world
         for name in world.first:
             self.nodes.start(name)
+        self.agents.start()
         self.clients.start()
         self.faults.start()
         install_new_release(world, self.nodes)
@@ -153,6 +162,7 @@ class SimulatedCluster:
             self._judge()
         events = repr([event[:3] for event in self.judge.events])
         self.nodes.close()
+        self.agents.close()
         self.clients.loop.close_all()
         return RunReport(
             seed=self.seed,
@@ -171,7 +181,7 @@ class SimulatedCluster:
     def _look(self, _: float) -> None:
         """Ends the run if all tasks have ended, or at the time limit. Otherwise schedules the next call."""
         now = self.scheduler.now
-        if self.scheduler.steps > STEPS_MAX:
+        if self.scheduler.steps > STEPS_MAX + STEPS_A_WORKER * self.world.workers:
             self.judge.violated(13, f"{self.scheduler.steps:,} steps in {now:.1f} s: something spins")
             return
         if self.world.options.long_lives and now < self.world.healed_s + 3 * FORGET_MS / 1000:
@@ -197,7 +207,7 @@ class SimulatedCluster:
         nodes = [each.node for each in self.processes.values()]
         if not all(each.alive for each in self.processes.values()) or not all(nodes):
             return False
-        if self.log.committed() != self.log.ends() or self._kept():
+        if self.log.committed() != self.log.ends() or self._kept() or self.agents.leftovers():
             return False
         ledgers = {(s.ledger.applied_index, s.ledger.version) for s in nodes if s is not None}
         return len(ledgers) == 1 and (not self.world.upgrades or ledgers.pop()[1] == NEWEST)
@@ -263,6 +273,9 @@ class SimulatedCluster:
         if owed := sorted(self.judge.timetables.owed):
             text = f"{HEALED_S:.0f} s after healing firings that were decided are not in the log: {owed[:8]}"
             self.judge.violated(SCHEDULES, text)
+            return
+        if leftovers := self.agents.leftovers():
+            self.judge.violated(13, f"{HEALED_S:.0f} s after healing {', '.join(leftovers[:8])}")
             return
         ledgers = {
             name: (each.node.ledger.applied_index, each.node.ledger.version) if each.node else None

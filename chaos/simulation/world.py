@@ -11,11 +11,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
 from oncekeeper.chaos.simulation.judge import Judge
+from oncekeeper.chaos.simulation.machines.links import Links
 from oncekeeper.chaos.simulation.machines.loop import Actor, ProcessLoop, Scheduler, SimulatedClock
 from oncekeeper.chaos.simulation.machines.network import Network
 from oncekeeper.chaos.simulation.workload import (
@@ -49,6 +51,9 @@ LATE_SNAPSHOT = "late snapshot"
 LONG_PAUSE = "a queue stays paused"
 """The name of a fault: the pause is longer than the ledger remembers tasks, and partitions change their owners
 during it."""
+REMOTE = "remote: "
+"""The names of the faults that need remote workers begin with this."""
+WORKER_LEASES_MS = (2500, 3000)
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,13 @@ class RunOptions:
 
     writer: bool = False
     """Single tasks go through the shared writer. Without this option that happens in two of eleven seeds."""
+
+    workers: int = 0
+    """The number of remote workers. Without this option, three of 17 seeds have one to three."""
+
+    def remote_workers(self, seed: int) -> int:
+        has_some = self.fault.startswith(REMOTE) or (seed % 17 in (7, 11, 15) and not self.long_lives)
+        return self.workers or (1 + seed // 2 % 3 if has_some else 0)
 
     def has_partner(self, seed: int) -> bool:
         """Whether the run has the limited queue of chaos/simulation/users/partner.py."""
@@ -156,6 +168,7 @@ class World:
         self.late_ms = self.random.choice(LATE_MS)
         self.judge = Judge(self.scheduler, self.log, self.late_ms, self.happened, self.lease_left_ms)
         self.network = Network(self.scheduler, self.machines, on_wire=seed % 8 == 1)
+        self.links = Links(self.scheduler, partial(self.happened, "packet"))
         self.compact_entries = self.random.choice((40, 90, 400))
         self.tail_entries = self.random.choice((5, 20))
         # No run is long enough for a transfer to outlast as many compactions as a real leader allows.
@@ -199,7 +212,11 @@ class World:
         """The newest ledger version of the old release, with which the nodes start in a run with an upgrade."""
         self.speaks = dict.fromkeys(self.machines, self.old_release if self.upgrades else NEWEST)
         """For each node: the newest ledger version of the release that the node will run after its next start."""
-        self.served = {self.names[-1]: OTHER_QUEUE} if seed % 5 == 2 else {}
+        self.workers = options.remote_workers(seed)
+        self.worker_lease_ms = WORKER_LEASES_MS[seed // 3 % 2]
+        self.coordinate_only = bool(self.workers) and seed % 7 % 3 != 2 and not self.upgrades
+        """Whether the nodes have no application. Otherwise remote workers get what the nodes have no room for."""
+        self.served = {self.names[-1]: OTHER_QUEUE} if seed % 5 == 2 and not self.coordinate_only else {}
         """For each node that does not serve all queues: those that it serves."""
         if options.has_partner(seed):
             self.handlers = with_partner(seed)
@@ -276,15 +293,16 @@ class World:
             self.judge.violated(12, text, task_id)
         if len(work.bodies) > 1 and task_id in self.burst_ids:
             self.judge.reached.add("single submits joined")
-        self.happened("start", node, work)
+        self.happened("start" if node in self.clocks else "remote start", node, work)
 
     def effect(self, node: str, work: Work, task_id: TaskId, pid: int) -> None:
         self.effects[task_id] += 1
         self.judge.effect(node, work, task_id, pid)
-        self.happened("effect", node, work)
+        self.happened("effect" if node in self.clocks else "remote effect", node, work)
 
     def check(self, task_id: TaskId) -> Ended:
         """A sound check: it looks at the task's effects. Sometimes it cannot tell."""
+        self.judge.expected_workers.checked(task_id)
         if self.random.random() < 0.05:
             return Ended.UNSURE
         return Ended.TRUE if self.effects[task_id] else Ended.FALSE

@@ -17,9 +17,11 @@ from oncekeeper.chaos.simulation.generations import (
     run_cut,
     run_loss,
     run_survivor,
+    run_workers,
 )
 from oncekeeper.chaos.simulation.mutants.plant import PutIn, edit, several
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.remote.lease_keeper import LeaseKeeper
 from oncekeeper.node.session import reach
 from oncekeeper.node.session.fitness import Fitness
 from oncekeeper.node.session.generation import GenerationGuard
@@ -59,6 +61,13 @@ def test_tasks_that_only_waited_just_run_after_a_recovery_from_a_node_that_lagge
 @pytest.mark.parametrize("seed", range(4))
 def test_the_others_run_the_tasks_of_a_node_that_is_cut_from_the_log_alone(seed: int) -> None:
     assert run_cut(seed) == GenerationOutcome(was_recovered=False)
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 4))]
+)
+def test_remote_workers_that_outlive_a_recovery_run_no_task_again(seed: int) -> None:
+    assert run_workers(seed) == GenerationOutcome(was_recovered=True)
 
 
 def of(loss: Disaster) -> Callable[[int, PutIn], GenerationOutcome]:
@@ -111,6 +120,16 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         edit(Fitness, "look", "await self._step_aside()", "pass"),
         run_cut,
         "tasks wait for a node",
+    ),
+    "the recovery leaves the leases of workers open": (
+        edit(Recovery, "_close_sessions", ", *self.ledger.leases", ""),
+        run_workers,
+        "took effect twice",
+    ),
+    "the testimony of a worker counts across a recovery": (
+        edit(LeaseKeeper, "testify", "run.suspect.fence > oldest", "True"),
+        run_workers,
+        "took effect twice",
     ),
 }
 

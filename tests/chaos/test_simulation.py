@@ -47,8 +47,10 @@ FIRST = {
     "due-time-ignored": 8,
     "failed-handler-submits": 1,
     "failed-sync-forgiven": 1,
+    "forgets-before-the-settlement": 1,
     "handler-submits-again": 145,
     "held-is-granted": 1,
+    "late-work-is-taken": 1,
     "learner-counts": 3,
     "lease-from-the-answer": 2,
     "limit-per-claim": 6,
@@ -119,6 +121,7 @@ RUNS = {
     ),
     "members change": (RunOptions(members=True), 9, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
+    "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
     "reschedule is cut short": (
         RunOptions(fault="reschedule is cut short"),
@@ -140,6 +143,14 @@ def test_nothing_is_lost_or_done_twice_though(kind: str):
     assert wanted <= reached
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["remote: killed", "remote: cut off", "remote: a node dies"])
+def test_the_invariants_hold_with_a_thousand_remote_workers(fault: str):
+    report = run_seed(0, RunOptions(workers=1000, fault=fault))
+    assert report.violations == []
+    assert len({process for _, process, kind, _, _ in report.events if kind == "EFFECT"}) > 500
+
+
 def test_a_run_without_faults_ends_soon_after_its_last_task():
     report = run_seed(5, RunOptions(faults=False))
     assert not report.violations
@@ -148,7 +159,7 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
 
 
 def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed():
-    seeds = [3, 41]
+    seeds = [3, 41]  # the second one has remote workers
     here = [run_seed(seed).digest for seed in seeds] + [run_seed(1, RunOptions(members=True)).digest]
     script = (
         "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
@@ -236,6 +247,7 @@ def test_a_run_prints_a_line_a_seed_and_one_json_document_when_asked(capsys):
         ("--seed -1", "seed=-1 must be from 0"),
         ("--seeds -5", "seeds=-5 must be from 1"),
         ("--nodes 4", "nodes=4 must be 2, 3 or 5"),
+        ("--workers 1001", "workers=1001 must be from 0"),
         ("--jobs 1000", "jobs=1000 must be from 0"),
         ("--plant no-fsynk", "did you mean no-fsync?"),
         ("--fault paus", "did you mean pause?"),

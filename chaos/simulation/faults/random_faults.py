@@ -13,9 +13,10 @@ from collections.abc import Callable
 import oncekeeper.node.coordinator.delays
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
-from oncekeeper.chaos.simulation.faults.aimed_at_evidence import AimedAtEvidence
+from oncekeeper.chaos.simulation.faults.aimed_at_workers import AimedAtWorkers
 from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
 from oncekeeper.chaos.simulation.faults.strikes import Healer
+from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.files import any_bit
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, World
@@ -31,11 +32,10 @@ PAUSE_S = 10.0
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 
-class RandomFaults(AimedFaults, AimedAtEvidence, AimedAtClocks):
-    def __init__(self, world: World, nodes: SimulatedNodes) -> None:
-        super().__init__(world, nodes)
+class RandomFaults(AimedFaults, AimedAtClocks, AimedAtWorkers):
+    def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
+        super().__init__(world, nodes, agents)
         world.healed_s = 2.0 + 1.5 * world.random.random()
-        self.names: list[str] = []
         self._kinds: dict[str, tuple[int, Callable[[float], Healer | None]]] = {
             "kill": (5, self._kill),
             "kill at a file operation": (4, self._kill_at_file),
@@ -67,11 +67,15 @@ class RandomFaults(AimedFaults, AimedAtEvidence, AimedAtClocks):
             **self.aimed(),
             **self.aimed_at_evidence(),
             **self.aimed_at_times(),
+            **self.aimed_at_workers(),
         }
 
     @property
     def kinds(self) -> list[str]:
         return list(self._kinds)
+
+    def needs_s(self, name: str) -> float:
+        return super().needs_s(name) or self.remote_needs_s(name)
 
     def start(self) -> None:
         world, draw = self.world, self.random

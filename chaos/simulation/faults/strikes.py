@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.nodes import SimulatedNodes
 from oncekeeper.chaos.simulation.machines.process import Process
@@ -13,10 +14,13 @@ Healer = Callable[[], None]
 
 
 class Strikes:
-    def __init__(self, world: World, nodes: SimulatedNodes) -> None:
+    def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
         self.world = world
         self.nodes = nodes
+        self.agents = agents
         self.random = world.random
+        self.names: list[str] = []
+        """The faults of this run."""
         self._ruined: str | None = None
         """The one node whose disk may be lost in this run."""
 

@@ -143,11 +143,11 @@ class NumberedTask(asyncio.Task):  # type: ignore[type-arg]
 class SimulatedClock:
     """The clocks of a machine: a monotonic one, which drifts, and a wall clock, which may also jump."""
 
-    def __init__(self, scheduler: Scheduler, rate: float, epoch_ms: int) -> None:
+    def __init__(self, scheduler: Scheduler, rate: float, epoch_ms: int, booted_s: float = 1000.0) -> None:
         self._scheduler = scheduler
         self.rate = rate
-        self._base = 1000.0
-        self._epoch_ms = epoch_ms
+        self._base = booted_s
+        self._epoch_ms = epoch_ms + int((1000.0 - booted_s) * 1000)
         self._jump_ms = 0
         self._peak_ms = 0
 
@@ -380,8 +380,9 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         self.dead = True
         self._ready.clear()
         for task in self._tasks:
-            if not task.done():
-                coroutine = task.get_coro()
+            coroutine: Any = task.get_coro()
+            # A coroutine may wait again while it is closed. Python would end it later, perhaps in another run.
+            while not task.done() and getattr(coroutine, "cr_frame", None) is not None:
                 try:
                     coroutine.close()
                 except (Exception, Killed, RuntimeError):  # noqa: BLE001  # the run is over

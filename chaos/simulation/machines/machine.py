@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from oncekeeper.chaos.simulation.machines.disk import Disk, Loss
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
-from oncekeeper.chaos.simulation.machines.loop import Actor
+from oncekeeper.chaos.simulation.machines.loop import Actor, SimulatedClock
 from oncekeeper.chaos.simulation.world import World
 from oncekeeper.node.pools.evidence import Manifest
 from oncekeeper.raft.storage.store import FOUND_EMPTY
@@ -144,11 +144,11 @@ class SimulatedIncarnations:
 
 
 class Machine:
-    def __init__(self, world: World, name: str, number: int) -> None:
+    def __init__(self, world: World, name: str, number: int, clock: SimulatedClock | None = None) -> None:
         self.world = world
         self.name = name
         self.number = number
-        self.clock = world.clocks[name]
+        self.clock = clock or world.clocks[name]
         self.scheduler = world.scheduler
         self.random = world.random
         self.files = _empty_disk()

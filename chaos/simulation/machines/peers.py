@@ -7,8 +7,10 @@ from typing import Any
 
 import msgspec
 
+from oncekeeper.chaos.simulation.machines.links import SimulatedLink
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
 from oncekeeper.node.api import PeerAnswer, PeerUnreachable
+from oncekeeper.node.links import LinkBroken
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.operations.reschedule import forget_fetched
 
@@ -58,11 +60,29 @@ async def ask(
         raise PeerUnreachable(f"node {name}: no answer within {timeout_ms} ms") from error
 
 
+async def connect(world: World, process: NodeIncarnation, name: str) -> SimulatedLink:
+    """Connects to the gateway of another node. Raises LinkBroken."""
+    peer = world.processes.get(name)
+    if peer is None or peer.node is None:
+        raise LinkBroken(f"{name} refuses the connection")
+    gateway = peer.node.runners.gateway
+    idle_s = world.session_ms / 1000 + 2.0  # as in reality, a little longer than a session needs to lapse
+
+    async def serve(link: SimulatedLink) -> None:
+        link.beat(idle_s)
+        await gateway.serve_node(link)
+
+    paths = world.network.path(process.name, name), world.network.path(name, process.name)
+    link = await world.links.connect(process.loop, peer.loop, paths, serve)
+    link.beat(idle_s)
+    return link
+
+
 async def _route(peer: NodeIncarnation, path: str, body: Any) -> PeerAnswer:
     """Does what node/http/routes.py does, for the requests that nodes send each other while they work."""
     assert peer.node is not None
     if path == "/v1/handlers":
-        return PeerAnswer(200, {"handlers": [{"name": name} for name in peer.node.pools.handlers]})
+        return PeerAnswer(200, {"handlers": [{"name": name} for name in peer.node.runners.handlers]})
     if path == "/v1/members/list":
         index, members = LocalNodeApi(peer.node).heard_members
         return PeerAnswer(200, {"index": index, "members": msgspec.to_builtins(members)})

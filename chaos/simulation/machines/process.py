@@ -181,6 +181,7 @@ class Process:
                 self.transport.vanish()
             else:
                 self.transport.shut()
+        self.world.links.process_ended(self.loop, power)
         self._on_end(self, power)
 
     def _file_step(self, operation: str) -> None:
@@ -313,7 +314,9 @@ def build_parts(process: Process) -> Parts:
         raft=here.raft,
         http=here.http,
         wake=here.wake,
-        app="app:app",
+        app="" if world.coordinate_only else "app:app",
+        coordinate_only=world.coordinate_only,
+        worker_lease_ms=world.worker_lease_ms,
         partitions=world.log.partitions,
         bloom_seed=7,
         session_timeout_ms=world.session_ms,
@@ -400,7 +403,7 @@ def build_parts(process: Process) -> Parts:
     def make_pools(incarnation: int, on_reports: Any, on_event: Any) -> Any:
         # The path is only a name, because the journals are in the machine's memory
         # (chaos/simulation/machines/workers.py).
-        return WorkerPools("app:app", "", pools, Path("/work"), incarnation, on_reports, on_event)
+        return WorkerPools(config.app, "", pools, Path("/work"), incarnation, on_reports, on_event)
 
     async def close_peers() -> None:
         pass
@@ -422,4 +425,5 @@ def build_parts(process: Process) -> Parts:
         recorder=SimulatedRecorder(process),
         ask_peer=functools.partial(peers.ask, world, process),
         close_peers=close_peers,
+        connect_peer=functools.partial(peers.connect, world, process),
     )

@@ -126,6 +126,7 @@ class SimulatedWorker(MachineProcess):
         if left_ns <= 0 and until_ns not in (0, self._over_ns):
             self._over_ns = until_ns
             if not self.journal.is_unused:
+                machine.world.judge.expected_workers.fenced(machine.name)
                 self.die(-9)
         wait_s = (left_ns if left_ns > 0 else NO_LEASE_LOOK_NS) / 1e9 / machine.clock.rate
         late_s = 0.002 * machine.scheduler.random.random()
@@ -197,6 +198,7 @@ class SimulatedWorker(MachineProcess):
         self._inside[work.queue, work.handler] += 1
         self._started.add(task_id)
         world.limits.started(work.queue, work.handler)
+        world.judge.expected_workers.started(self.machine.name, task_id, work.fence)
         world.started(self.machine.name, work, task_id)
         if plan.crash == "before":
             self._crash(work, task_id)
@@ -237,6 +239,7 @@ class SimulatedWorker(MachineProcess):
 
     def _left(self, work: Work, task_id: TaskId) -> None:
         self._started.discard(task_id)
+        self.machine.world.judge.expected_workers.returned(task_id)
         self._inside[work.queue, work.handler] -= 1
         self.machine.world.limits.ended(work.queue, work.handler)
 
@@ -254,6 +257,9 @@ class SimulatedWorker(MachineProcess):
         self._inside.clear()
         for task_id in self._started if self.journal.path.name.startswith(APART) else ():
             self.machine.world.judge.expected_losses.excuse(task_id)
+        for task_id in self._started:
+            self.machine.world.judge.expected_workers.cut_short(task_id)
+        self._started.clear()
 
     def _check(self, job: Job, position: int) -> Iterator[float]:
         work = job.work
@@ -317,6 +323,8 @@ class SimulatedWorkerProcess:
         self._later(self._on_end, status)
 
     def kill(self, why: str, killed_for: str = "") -> None:
+        if killed_for == "fenced":
+            self._machine.world.judge.expected_workers.fenced(self._machine.name)
         if not self.killed_why:
             self.killed_why, self.killed_for = why, killed_for
         if self._worker is not None:

@@ -10,6 +10,14 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable
 
+from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
+    LATE_CLAIM,
+    LATE_WORK,
+    LOST_REPORT,
+    NODE_DIES,
+    OUTLIVES,
+    QUICK_RESTORE,
+)
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
@@ -19,6 +27,8 @@ from oncekeeper.dedup.suspects import SuspectRun
 from oncekeeper.log import group_commit
 from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
+from oncekeeper.node.agent.agent import Agent
+from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.coordinator import intake, joined_tasks, partitions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.dependents import Dependents
@@ -36,6 +46,7 @@ from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.recovery.recovery import Recovery
+from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
@@ -563,6 +574,57 @@ PLANTS = (
         "two submits of one key share a commit, and both are told that it is new",
         edit(group_commit, "_groups", "seen.update(keys)", "pass"),
         WRITER,
+    ),
+    # --- remote workers -----------------------------------------------------------------------------------------
+    Plant(
+        "works-after-its-lease",
+        "a remote worker lets its tasks run after its lease has ended",
+        several(
+            edit(Agent, "_confirmed", "set_lease(deadline_ms", "set_lease(2 * deadline_ms"),
+            edit(Agent, "_look_at_lease", "self._fence()", "pass"),
+        ),
+        {"fault": OUTLIVES},
+    ),
+    Plant(
+        "checked-before-the-lease-ends",
+        "a node gives up a silent worker, and has its tasks checked while they may still run",
+        edit(
+            Gateway,
+            "_detach",
+            "del self._workers[worker.lease]",
+            "del self._workers[worker.lease]; asyncio.ensure_future(self.keeper.ask(Leave(worker.lease)))",
+        ),
+        {"fault": OUTLIVES},
+    ),
+    Plant(
+        "late-work-is-taken",
+        "a remote worker runs work of which it has said that it never got it",
+        edit(HeldWorks, "may_take", "work.fence > self._refused_up_to", "True"),
+        {"fault": LATE_WORK},
+    ),
+    Plant(
+        "forgets-before-the-settlement",
+        "a remote worker forgets a task that has ended, although its claim is still open",
+        edit(HeldWorks, "forget_settled", "claimed and not claimed.isdisjoint(held.ids)", "False"),
+        {"fault": LOST_REPORT},
+    ),
+    Plant(
+        "lease-claim-twice",
+        "a claim that a remote worker holds is granted for that worker again",
+        edit(claims, "_claimable", "value.session == command.session ==", "value.session =="),
+        {"fault": LATE_CLAIM, "workers": 1},
+    ),
+    Plant(
+        "workers-die-with-their-node",
+        "a remote worker kills its tasks when it loses its connection",
+        edit(Agent, "_tell", "self._trouble = trouble", "self._trouble = trouble; self._fence()"),
+        {"fault": NODE_DIES},
+    ),
+    Plant(
+        "recovery-outruns-workers",
+        "a recovery closes the leases of remote workers that may still run tasks",
+        edit(Recovery, "_begin_generation", "await self._outwait_workers()", "pass"),
+        {"fault": QUICK_RESTORE},
     ),
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}
