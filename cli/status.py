@@ -93,6 +93,7 @@ def _worker_cells(row: dict[str, Any]) -> tuple[object, ...]:
     state, running = row["state"], f"{row['running']:,}"
     if state == "working":
         running += f" of {row['slots']:,}"
+        running += f" ({row['async_slots']:,} async)" if row["async_slots"] else ""
     elif row["gateway"] is None:
         state += f", lease ends in {span_text(row['lease_left_ms'])}"
     queues, since = ", ".join(row["queues"]) or "all", f"{span_text(row['since_ms_ago'])} ago"

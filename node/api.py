@@ -158,6 +158,7 @@ class ReachedWorker(msgspec.Struct, frozen=True):
     gateway: str
     slots: int
     is_draining: bool
+    async_slots: int = 0  # those of ``slots`` that only coroutines can use
 
 
 class FlowStatus(msgspec.Struct, frozen=True):

@@ -27,6 +27,7 @@ class WorkerRow(msgspec.Struct):
     since_ms_ago: int
     gateway: Annotated[str | None, Meta(description="the node to which it is connected")]
     lease_left_ms: int
+    async_slots: Annotated[int, Meta(description="those of `slots` that only `async def` handlers use")]
 
 
 class CodeRow(msgspec.Struct):
@@ -65,6 +66,7 @@ def worker_rows(node: NodeApi) -> list[WorkerRow]:
             lease.node, lease.host, lease.release, lease.source or lease.code[:4].hex(), lease.queues, state,
             ledger.claimed_by(number), 0 if way is None else way.slots, ledger.now_ms - lease.since_ms,
             None if way is None else way.gateway, max(0, lease.expires_ms - ledger.now_ms),
+            0 if way is None else way.async_slots,
         )  # fmt: skip
         rows.append(row)
     return rows

@@ -53,10 +53,10 @@ class Catalog:
         self.handlers = {info.name: info for info, _ in declared}
         return True
 
-    def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> int:
-        """Returns how many tasks a worker can run at once, in the lanes that the handlers of its queues have."""
+    def slots(self, code: bytes, queues: Collection[str], rooms: Mapping[str, int]) -> dict[str, int]:
+        """Returns the rooms of a worker in those lanes that the handlers of its queues have."""
         lanes = {lane for queue, lane in self._lanes.get(code, ()) if not queues or queue in queues}
-        return sum(rooms.get(lane, 0) for lane in lanes or ("io",))
+        return {lane: rooms.get(lane, 0) for lane in lanes or ("io",)}
 
     def takes(self, code: bytes) -> Mapping[str, str] | None:
         """Returns ``HandlerInfo.takes`` of each handler; None until ``look`` has found the code."""

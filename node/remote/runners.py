@@ -175,7 +175,9 @@ class Runners:
         for number, worker in self.remote.workers.items():
             if (route := self.remote.routes.known.get(number)) is not None:
                 slots = self._catalog.slots(worker.code, worker.queues, worker.rooms)
-                found[number] = ReachedWorker(route.gateway, slots, is_draining=not worker.rooms)
+                found[number] = ReachedWorker(
+                    route.gateway, sum(slots.values()), not worker.rooms, slots.get("async", 0)
+                )
         return found
 
     def lacks_worker(self, queue: str, handler: str) -> str:

@@ -109,7 +109,8 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
         (["fresh"], "working", cluster.workers.gateways("new")[-1]),
         ([], "working", cluster.workers.gateways("old")[-1]),
     ]
-    assert (old["slots"], old["code"] != new["code"]) == (2, True)
+    assert [row["slots"] - row["async_slots"] for row in (new, old)] == [3, 2]
+    assert old["code"] != new["code"]
     versions = cli(cluster, "status")["remote_workers"]["versions"]
     assert [(each["code"], each["workers"]) for each in versions] == [(new["code"], 1), (old["code"], 1)]
     snapshots = [get(cluster, "/v1/snapshot", node) for node in cluster.nodes.names]
@@ -168,6 +169,22 @@ def test_a_task_that_hangs_is_reported_once_and_those_behind_it_are_not(cluster)
 
     client.submit_many("remote.late", [{"number": n} for n in range(3)], queue="fresh")
     wait_need(cluster, "Tasks are stopped at their time to run again and again", "remote.late 3 times")
+
+
+@pytest.mark.nightly
+def test_a_task_that_blocks_the_others_of_its_process_is_named_with_its_worker(cluster):
+    cluster.workers.start("only", app=NEXT)
+    submit = cluster.nodes.client.submit
+    tasks = [submit("remote.blocks", {"number": n}, queue="fresh", key=f"blocks {n}") for n in (31, 33)]
+    eventually("both run", lambda: all("progress" in said(cluster, each) for each in tasks))
+    cluster.open([30])
+    (worker,) = listed(cluster)
+    title = "A task holds up the others in its worker process"
+    wait_need(cluster, title, f"of worker {worker['name']} stands still")
+    wait_need(cluster, title, "At least 2 tasks")
+    cluster.open([31, 32, 33])
+    assert [each.result(timeout=60) for each in tasks] == [None, None]
+    eventually("it is over", lambda: title not in needs(cluster))
 
 
 @pytest.mark.nightly

@@ -10,8 +10,12 @@ from oncekeeper import App, current_task
 app = App("remote")
 
 
+def _is_open(number):
+    return Path(os.environ["REMOTE_APP_HOME"], f"open-{number}").exists()
+
+
 def _wait_for_gate(number):
-    while not Path(os.environ["REMOTE_APP_HOME"], f"open-{number}").exists():
+    while not _is_open(number):
         time.sleep(0.02)
 
 
@@ -24,6 +28,15 @@ def fresh(number: int) -> int:
 def talks(number: int) -> None:
     print(f"at gate {number}", flush=True)
     current_task().progress(1, 2)
+    _wait_for_gate(number)
+
+
+@app.task(queue="fresh", length="long", ttr="none", on_doubt="skip")
+async def blocks(number: int) -> None:
+    """Blocks the event loop, once the gate before its own is open."""
+    while not _is_open(number - 1):
+        current_task().progress(1, 2)
+        await asyncio.sleep(0.02)
     _wait_for_gate(number)
 
 

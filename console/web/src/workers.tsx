@@ -19,6 +19,7 @@ interface Worker {
   state: "working" | "draining" | "out of reach";
   running: number;
   slots: number;
+  async_slots: number; // a part of `slots`
   since_ms_ago: number;
   gateway: string | null;
   lease_left_ms: number;
@@ -129,6 +130,7 @@ function Row({ one, isOlder }: { one: Worker; isOlder: boolean }) {
       <td class="right" data-name="running">
         {number(one.running)}
         {one.state === "working" && <span class="soft"> of {number(one.slots)}</span>}
+        {one.async_slots > 0 && <span class="soft"> ({number(one.async_slots)} async)</span>}
       </td>
       <td data-name="queues">{queuesOf(one)}</td>
       <td data-name="code">
