@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
 
+import msgspec
 import pytest
 from playwright.sync_api import Page, expect
 
+from oncekeeper.node.operations.workers import WorkerRow, WorkersAnswer, summary_of
 from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium, tool
 from tests.support.lifelike import EXECUTED, Shop, running_shop
 from tests.support.screens import LOOKS, screens, sign_in, visit
@@ -231,3 +233,22 @@ def test_the_charts_tell_their_values_to_pointer_and_keyboard_and_lead_to_a_queu
     page.get_by_role("button", name="Week").click()
     expect(rate).to_have_attribute("aria-valuetext", "Last 7 days: 62 executed")
     expect(failures).to_have_attribute("aria-valuetext", "Last 7 days: 10 failed attempts, 7 final")
+
+
+@pytest.mark.nightly
+def test_of_a_thousand_remote_workers_a_hundred_are_drawn_and_all_are_found(page: Page) -> None:
+    rows = [
+        WorkerRow(f"<b>{n}/ab", f"<b>{n}", "0.2.0", "old" if n else "new", (), "working", 1, 8, n, "n1", 9, 0)
+        for n in range(1000)
+    ]
+    answer = msgspec.to_builtins(WorkersAnswer(rows, summary_of(rows), stale=False))
+    visit(page, "nodes")
+    page.route("**/v1/workers*", lambda route: route.fulfill(json=answer))
+    try:
+        assert "1,000 remote workers" in visit(page, "workers")
+        assert column(page, 5) == ["new", *["oldolder"] * 99]
+        page.get_by_label("Filter the workers").fill(">999")
+        expect(page.locator("td:first-child")).to_have_text(["<b>999/ab"])
+    finally:
+        visit(page, "nodes")
+        page.unroute("**/v1/workers*")
