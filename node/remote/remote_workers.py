@@ -256,8 +256,8 @@ class RemoteWorkers:
             case r.Followed(session, number) if session == self._session:
                 if (sent := self.sent.remove(lease, number)) is not None:
                     self._give_up(lease, sent, FOLLOWED_LOOK_MS)
-            case r.ToldOutbox(number, seen) if number == self._outbox_number:
-                self.outbox.answered(lease, seen)
+            case r.ToldOutbox(number, look) if number == self._outbox_number:
+                self.outbox.answered(lease, look)
             case r.ToldAtWork():
                 self.watch.heard(lease, message)
             case r.Output(line):
