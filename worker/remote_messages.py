@@ -106,7 +106,15 @@ class Goodbye(_Message, frozen=True):
     statement: Statement
 
 
-FromWorker = Greeting | LeasePing | RoomsChanged | ForNode | Goodbye
+class Uncollected(_Message, frozen=True):
+    """Tasks that the lease still holds, long after they have ended or should have come. The gateway closes their
+    claims. The owner of their partition may never ask: they can stand in the log behind tasks that wait for their
+    places under a limit."""
+
+    outcomes: tuple[Outcomes, ...]
+
+
+FromWorker = Greeting | LeasePing | RoomsChanged | ForNode | Goodbye | Uncollected
 
 
 # --- from the gateway to the worker -----------------------------------------------------------------------------

@@ -41,6 +41,8 @@ SETTLE_S_MAX: Final = 5.0
 LEAVE_S_MAX: Final = 10.0
 LOOK_S: Final = 0.02
 OUTBOX_S: Final = 5.0
+UNCOLLECTED_MS: Final = 30_000
+"""The least time that the nodes have to settle a task. Only they can put its result into the history."""
 
 _from_gateway = msgspec.msgpack.Decoder(list[r.ToWorker])
 _from_node = msgspec.msgpack.Decoder(r.NodeSays)
@@ -86,6 +88,7 @@ class Agent:
         self._channel: LinkChannel[r.ToWorker] | None = None  # only after the Welcome
         self._confirmed_ms = 0  # when the last confirmed ping was sent
         self._open_claims = 0  # as of the last renewal
+        self._uncollected_look_ms = 0
         self._rooms: dict[str, int] = {}
         self._is_loaded = asyncio.Event()
         self._stop = asyncio.Event()
@@ -275,6 +278,7 @@ class Agent:
                 self._confirmed(message.clock_ms)
                 self._held.forget_settled(message.index, message.open)
                 self._open_claims = len(message.open)
+                self._tell_uncollected(message)
                 self.pools.forget_doubts(
                     set
                 )  # only this process reads the journals, and it has their reports
@@ -361,6 +365,13 @@ class Agent:
         while not self.pools.slots("io"):  # until then the pools may not know that there is an outbox
             await asyncio.sleep(LOOK_S)
         self._say(node, r.ToldOutbox(number, await self.pools.outbox.look(OUTBOX_S)))
+
+    def _tell_uncollected(self, renewed: r.LeaseRenewed) -> None:
+        if (now_ms := self._clock_ms()) >= self._uncollected_look_ms:
+            self._uncollected_look_ms = now_ms + UNCOLLECTED_MS
+            if outcomes := self._held.uncollected(renewed.open):
+                _log.warning("no node has settled some tasks of this worker: the gateway closes their claims")
+                self._send(r.Uncollected(outcomes))
 
     def _run(self, node: str, run: r.RunWork) -> None:
         if why := self._refusal(run):

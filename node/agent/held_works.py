@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 from oncekeeper.worker.remote_messages import Ask, Outcomes, RunWork
@@ -53,6 +53,7 @@ class HeldWorks:
         self._running: dict[int, _Held] = {}  # by the number that the pools know
         self._claims: dict[int, list[_Held]] = {}  # by fence
         self._refused_up_to = 0
+        self._idle: dict[tuple[int, TaskId], Fact] = {}  # by fence and id, as of the last ``uncollected``
         self.long: Counter[str] = Counter()
         """How many long tasks of each lane have not ended."""
 
@@ -149,6 +150,26 @@ class HeldWorks:
                 self._claims[fence] = kept
             else:
                 del self._claims[fence]
+
+    def uncollected(self, still_open: Iterable[tuple[int, Ids]]) -> tuple[Outcomes, ...]:
+        """Returns the claimed tasks that do not run here, and did not at the last call either."""
+        before, self._idle = self._idle, {}
+        found: dict[tuple[int, Fact], list[TaskId]] = {}
+        for fence, ids in still_open:
+            facts: dict[TaskId, Fact | None] = {}  # None: it has not ended
+            for held in self._claims.get(fence, ()):
+                facts |= dict.fromkeys(held.ids)
+                for part in (part for report in held.ends for part in report.parts):
+                    facts |= dict.fromkeys(held.ids.part(part.at, part.count), _fact_of(part))
+            for task_id in ids:
+                if (fact := facts.get(task_id, Fact.NEVER_STARTED)) is None:
+                    continue
+                self._idle[fence, task_id] = fact
+                if before.get((fence, task_id)) is fact:
+                    found.setdefault((fence, fact), []).append(task_id)
+                    if task_id not in facts:
+                        self._refused_up_to = max(self._refused_up_to, fence)
+        return tuple(Outcomes(fence, ids_of(some), fact) for (fence, fact), some in found.items())
 
     def outcomes(self) -> tuple[Outcomes, ...]:
         """Returns how all tasks have ended. Call it only if ``is_idle``."""

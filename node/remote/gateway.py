@@ -201,6 +201,8 @@ class Gateway:
                     raise Unwelcome("the worker's key was taken away, or has expired")
                 worker.clock.heard(clock_ms, self._clock_ms())
                 self.keeper.renew(worker.lease, clock_ms, is_urgent)
+            case r.Uncollected(outcomes):
+                self.keeper.close_claims(worker.lease, outcomes)
             case r.RoomsChanged(rooms):
                 worker.rooms = rooms
                 self._tell_all(self._attached(worker))

@@ -10,6 +10,8 @@ from contextlib import suppress
 from attrs import define, field
 from msgspec.structs import replace
 
+from oncekeeper.dedup.claims import cut
+from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.testimony import testimonies
@@ -21,11 +23,14 @@ from oncekeeper.raft.ledger.commands import (
     Enlist,
     Fact,
     Keep,
+    Result,
+    Settle,
+    Settlement,
     Testify,
     Testimony,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.worker.remote_messages import Statement
+from oncekeeper.worker.remote_messages import Outcomes, Statement
 
 COMMANDS_MAX = 500
 _FACTS = {int(fact): fact for fact in Fact}
@@ -44,6 +49,7 @@ class LeaseKeeper:
 
     _pings: dict[int, int] = field(factory=dict, init=False)
     _asked: list[tuple[Command, asyncio.Future[Answer]]] = field(factory=list, init=False)
+    _closing: dict[int, tuple[Command, ...]] = field(factory=dict, init=False)  # by lease
     _has_work: asyncio.Event = field(factory=asyncio.Event, init=False)
     _is_urgent: asyncio.Event = field(factory=asyncio.Event, init=False)
 
@@ -79,6 +85,36 @@ class LeaseKeeper:
         for batch in testimonies(suspects, {incarnation: Evidence(True, facts)}, self._ledger.version):
             await self.ask(Testify(name, incarnation + 1, batch))
 
+    def close_claims(self, number: int, outcomes: tuple[Outcomes, ...]) -> None:
+        """Closes claims of a live lease by its worker's word. If that fails, the worker says it again.
+
+        Only the owner of a task knows its handler, and so what follows a failure. Therefore a task that has started
+        becomes a suspect, about which the worker testifies at once."""
+        if (lease := self._ledger.leases.get(number)) is None:
+            return
+        facts: dict[int, RunMap[Fact]] = {}
+        for one in outcomes:
+            facts.setdefault(one.fence, RunMap()).set(one.ids, _FACTS.get(one.fact, Fact.STARTED))
+        said = [
+            Testimony(fence, part, fact)
+            for ids, fence, _ in self._ledger.open_claims(number)
+            if fence in facts
+            for part, _, fact in cut(ids, facts[fence].spans(ids))
+            if fact is not None
+        ]
+        settlements = tuple(
+            Settlement(
+                one.fence, one.ids, Result.RELEASED if one.fact is Fact.NEVER_STARTED else Result.DOUBT
+            )
+            for one in said
+        )
+        started = tuple(one for one in said if one.fact is not Fact.NEVER_STARTED)
+        self._closing[number] = (
+            Settle(number, settlements),
+            Testify(lease.node, lease.incarnation + 1, started),
+        )
+        self._has_work.set()
+
     async def run(self) -> None:
         while True:
             await self._has_work.wait()
@@ -90,10 +126,12 @@ class LeaseKeeper:
     async def _round(self) -> None:
         asked, self._asked = self._asked[:COMMANDS_MAX], self._asked[COMMANDS_MAX:]
         pings, self._pings = self._pings, {}
-        if not self._asked:
+        closing = [self._closing.pop(lease) for lease in list(self._closing)[:COMMANDS_MAX]]
+        if not (self._asked or self._closing):
             self._has_work.clear()
             self._is_urgent.clear()
         commands = _with_each_code_once([command for command, _ in asked])
+        commands += [command for some in closing for command in some]
         try:
             effects = await self._propose((*commands, Keep(tuple(pings))), max(1_000, 2 * self._round_ms))
         except (Unavailable, OutcomeUnknown) as error:
