@@ -195,7 +195,7 @@ class Performer:
                     if span.outcome is Outcome.GRANTED
                 )
                 if granted:
-                    await self._proposer.propose((Settle(claim.session, granted),))
+                    await self._proposer.propose((Settle(claim.lease or claim.session, granted),))
         return tuple(_NOT_NOW if isinstance(command, Claim) else answer for command, answer in pairs)
 
     async def _park(self, ticket: int, tasks: tuple[ParkedTask, ...], notices: tuple[TaskBatch, ...]) -> None:
