@@ -9,7 +9,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.declarations.limits import whole
+from oncekeeper.errors import InvalidTask
+from oncekeeper.message.envelope import PRIORITY_MAX, UNDECODABLE, check_options
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
 from oncekeeper.raft.ledger.commands import Enlist
@@ -73,6 +75,8 @@ def enlisting(
         raise Unwelcome(f"the worker has broken the protocol: {error}") from None
     if not handlers:
         raise Unwelcome("the application has no handlers")
+    for info in handlers.values():
+        _check_handler(info)
     if wrong := unknown_queue(queues, handlers):
         raise Unwelcome(wrong)
     if len(queues) > QUEUES_MAX:
@@ -86,6 +90,17 @@ def enlisting(
     return Enlist(
         name_of(hello), hello.incarnation, timeout_ms, 0, tuple(sorted(queues)), code, encoded, scope, *about
     )
+
+
+def _check_handler(info: HandlerInfo) -> None:
+    """Applies the rules of ``App`` again. The ledger keeps the handlers, so a wrong one would harm all nodes, also
+    after its worker has gone. The ledger itself checks limits and schedules."""
+    try:
+        check_options(info.name, info.queue, info.ttr_ms, None)
+        whole("priority", info.priority, 0, PRIORITY_MAX)
+        whole("retry_delay_ms_max", info.retry_delay_ms_max, 0, LedgerSettings().retry_delay_ms_max)
+    except (InvalidTask, ValueError) as error:
+        raise Unwelcome(f"handler {quoted(info.name)}: {error}") from None
 
 
 def _check_application(

@@ -1,6 +1,7 @@
 """Which workers a node admits, and what they may declare."""
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.node.links import packed
@@ -70,3 +71,18 @@ def test_the_newer_code_counts_and_only_a_node_without_an_application_keeps_it_w
         driver.do(Leave(lease))
     assert [bare.look(), with_app.look()] == [True, True]
     assert (bare.handlers, with_app.handlers) == ({"a": info("a", "q", "rerun")}, {})
+
+
+@pytest.mark.parametrize(
+    ("wrong", "words"),
+    [
+        ({"name": ""}, "handler '': handler: must match"),
+        ({"queue": "a b", "schedule": "every 1s"}, "queue: must match"),
+        ({"ttr_ms": 2**47}, "ttr_ms: must be from"),
+        ({"priority": 2**63}, "priority=9223372036854775808 must be"),
+        ({"retry_delay_ms_max": 2**47}, "retry_delay_ms_max=140737488355328 must be"),
+    ],
+)
+def test_a_handler_that_no_application_could_declare_never_reaches_the_ledger(wrong, words):
+    with pytest.raises(Unwelcome, match=words):
+        enlisted(hello(replace(info("a", "q"), **wrong)))
