@@ -65,6 +65,9 @@ class Dispatcher:
         ):
             # The application has lost the handler since we asked for the claim, and another node may have it.
             self._closings.append(closing.ended(Result.RELEASED))
+        elif piece.seat is None and piece.batch.handler in self._lanes.remote:
+            # Since we asked for the claim, it has turned out that only remote workers have the handler.
+            self._closings.append(closing.ended(Result.RELEASED))
         elif info is None:
             if isinstance(piece.batch, UndecodableBatch):
                 reason = piece.batch.reason

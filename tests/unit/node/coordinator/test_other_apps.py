@@ -98,3 +98,17 @@ def test_tasks_that_wait_for_another_node_are_shown_as_waiting_and_not_as_runnin
     node.feed(m.MoreToRead(None))
     views = node.coordinator.partition_views()
     assert (sum(view.waiting for view in views), sum(view.running for view in views)) == (3, 0)
+
+
+def test_a_task_whose_handler_comes_with_a_remote_worker_during_its_claim_is_not_run_here() -> None:
+    world = World(1, {"known": handler("known")})
+    node = world.nodes["n1"] = FakeNode(world, "n1", 1)
+    node.join()
+    world.submit("new", 1)
+    while not any(asked.claimed for asked in node.asked):
+        node.answer_all()
+        world.now_ms += 100
+        node.feed(m.MoreToRead(None))
+    node.feed(m.HandlersKnown({**world.handlers, "new": handler("new")}, {}, frozenset({"new"})))
+    node.answer_all()
+    assert (list(node.works), world.ledger.describe(1).state) == ([], "waiting")
