@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
@@ -27,17 +27,18 @@ START, END = "\x1e", "\x1f"  # around the header
 TEXT_BYTES_MAX = 4000
 TRACE_BYTES_MAX = 6000
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
+_Stored = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # the history cannot store a larger number
 
 
 class PrintedLine(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     task: str = ""  # text form of the id; "" if no task is known, and then there is no handler
     handler: str = ""
-    attempt: int = 0
+    attempt: _Stored = 0
     logger: str = ""  # "": it was printed
     level: int = logging.INFO
     exception: str = ""
-    fence: int = 0
+    fence: _Stored = 0
 
 
 def read_line(text: str) -> PrintedLine:

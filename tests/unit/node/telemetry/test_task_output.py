@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import ids_of
@@ -108,3 +109,9 @@ def test_what_tasks_print_is_encrypted_in_the_history_and_needs_its_key(tmp_path
     file = history_file.HistoryFile(tmp_path / "history.db", key_ring(tmp_path / "two", TWO))
     assert "add it there" in texts(file.outputs("7"))[0]
     file.close()
+
+
+@pytest.mark.parametrize("field", ["attempt", "fence"])
+def test_a_line_with_a_number_that_the_history_cannot_store_is_refused(field: str) -> None:
+    with pytest.raises(msgspec.ValidationError, match=field):
+        msgspec.msgpack.decode(msgspec.msgpack.encode({field: 2**63}), type=PrintedLine)
