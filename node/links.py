@@ -17,6 +17,8 @@ T = TypeVar("T")
 GATHERED_BYTES_MAX: Final = 1 << 20
 PACKET_BYTES_MAX: Final = FRAME_BYTES_MAX + 2 * GATHERED_BYTES_MAX
 CLOSE_S: Final = 1.0
+SEND_S: Final = 60.0
+"""How long one packet may take. Otherwise messages would pile up for a peer that talks, but does not read."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -73,8 +75,9 @@ class LinkChannel(Generic[T]):
                 await self._has_more.wait()
                 self._has_more.clear()
                 while self._out:
-                    await self._link.send(_encoder.encode(self._next_packet()))
-        except LinkBroken:
+                    async with asyncio.timeout(SEND_S):
+                        await self._link.send(_encoder.encode(self._next_packet()))
+        except (LinkBroken, TimeoutError):
             self.abort()
 
     def _next_packet(self) -> list[msgspec.Raw]:
