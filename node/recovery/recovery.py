@@ -10,7 +10,8 @@ any node takes work or gives out an id:
    may also know until when the lost cluster ran. At the end it names the recovered ledger.
 1. Ids begin anew, far above all that the lost time can have given out. So no new task has the id of a mark from the
    lost time.
-2. All sessions of the copy are closed, because the nodes that had them have lost their work.
+2. All sessions of the copy are closed, because the nodes that had them have lost their work. Remote workers outlive
+   the nodes, so their leases are closed only when their time has passed.
 3. Every task that waits in the log and may have started is put in doubt, as if a node had been lost with it: it is
    claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
    Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody testifies
