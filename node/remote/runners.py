@@ -119,8 +119,20 @@ class Runners:
 
     def may_come(self, handler: str) -> bool:
         """Whether a handler that nobody has may come with the next remote worker. Its tasks must wait then: the
-        workers may be scaled to zero, or be the last to get new code."""
-        return self._has_remote and handler not in self.handlers
+        workers may be scaled to zero, or be the last to get new code. Or whether another version of it may come
+        back."""
+        return self._has_remote and (handler not in self.handlers or self._is_away(handler))
+
+    def _is_away(self, handler: str) -> bool:
+        """Whether the handler has several versions, and a worker with one of them has a lease but no connection.
+        Arguments that the other workers have refused may fit that one."""
+        own, away = self._pools.handlers.get(handler), False
+        versions = {own.takes} if own is not None else set()
+        for number, lease in self._ledger.leases.items():
+            if (takes := (self._catalog.takes(lease.code) or {}).get(handler)) is not None:
+                versions.add(takes)
+                away |= number not in self.remote.workers
+        return away and len(versions) > 1
 
     @property
     def _has_remote(self) -> bool:
