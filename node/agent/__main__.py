@@ -26,6 +26,7 @@ from oncekeeper.connection.discovery import find_cluster, tls_context
 from oncekeeper.errors import NoCluster
 from oncekeeper.host.systems import BOOT_CLOCK, try_lock
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
+from oncekeeper.node.agent.first_process import leave_process_1
 from oncekeeper.node.agent.options import WorkerOptions
 from oncekeeper.node.agent.websocket import Dialer
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
@@ -101,6 +102,7 @@ def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> 
 
 
 def main(text: str) -> None:
+    leave_process_1()
     try:
         with journal_folder() as folder:
             uvloop.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
