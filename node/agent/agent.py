@@ -90,6 +90,7 @@ class Agent:
         self._open_claims = 0  # as of the last renewal
         self._uncollected_look_ms = 0
         self._rooms: dict[str, int] = {}
+        self._has_reached = asyncio.Event()
         self._is_loaded = asyncio.Event()
         self._stop = asyncio.Event()
         self._is_leaving = False
@@ -111,7 +112,6 @@ class Agent:
 
     async def run(self) -> None:
         """Raises WorkerStartError or NotWelcome."""
-        # It connects while the application loads, so that a wrong token or address shows at once.
         connecting = asyncio.ensure_future(self._stay_connected())
         working = asyncio.ensure_future(self._work())
         try:
@@ -127,7 +127,7 @@ class Agent:
                 self._fence_timer.cancel()
 
     async def _work(self) -> None:
-        starting = asyncio.ensure_future(self.pools.start())
+        starting = asyncio.ensure_future(self._load())
         stopping = asyncio.ensure_future(self._stop.wait())
         try:
             await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
@@ -142,6 +142,12 @@ class Agent:
         _log.info("stopping: running tasks may finish for %g s", self._settings.drain_s)
         await self.pools.stop(self._settings.drain_s)
         await self._leave()
+
+    async def _load(self) -> None:
+        """Starts the pools when a node has accepted the token. Their processes need a node, too
+        (worker/remote_cluster.py), but they would give up after a minute, and could not say as clearly why."""
+        await self._has_reached.wait()
+        await self.pools.start()
 
     async def _leave(self) -> None:
         """Waits until the nodes have settled all, and gives the lease back."""
@@ -201,6 +207,7 @@ class Agent:
         async with asyncio.timeout(self._answer_s):
             link = await first_link(connects, self._answer_s / TRIES)
         async with LinkChannel(link, _from_gateway) as channel:
+            self._has_reached.set()
             await self._is_loaded.wait()
             pinging = None
             try:
