@@ -81,7 +81,8 @@ class Dialer:
             why = str(msgspec.json.decode(body)["error"])
             if status == 401:
                 return NotWelcome(
-                    f"{url} does not accept {TOKEN_VARIABLE}; `oncekeeper token worker` prints a token for workers"
+                    f"{url} does not accept {TOKEN_VARIABLE}; `oncekeeper token worker` prints a token for "
+                    "workers. Nodes of a release that has no remote workers accept no such token"
                 )
             # One node of several may be wrong or old. That must not end a worker that has tasks.
             if status == 404 and not self._has_connected:
