@@ -75,7 +75,7 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/tasks/{id}/tree", "tree", tasks.get_tree, "view", (404,)),
     Route("GET", "/v1/tasks/{id}/graph", "graph", graph.get_graph, "view", (404,)),
     Route("GET", "/v1/tasks/{id}/result", "result", tasks.get_result, "view submit worker", (404,)),
-    Route("POST", "/v1/tasks/{id}/cancel", "cancel", tasks.post_cancel, "operate", TASK),
+    Route("POST", "/v1/tasks/{id}/cancel", "cancel", tasks.post_cancel, "operate worker", TASK),
     Route("POST", "/v1/tasks/{id}/reschedule", "reschedule", tasks.post_reschedule, "operate", TASK),
     Route("POST", "/v1/tasks/{id}/retry", "retry", tasks.post_retry, "operate", TASK),
     Route("POST", "/v1/tasks/{id}/close", "close", close.post_close, "operate", TASK),

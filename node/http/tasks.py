@@ -28,6 +28,7 @@ from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
+from oncekeeper.node.operations.worker_rights import check_may_stop
 from oncekeeper.task_info import UNGUESSABLE, error_class
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import state_name
@@ -344,13 +345,17 @@ class CancelBody(ActBody):
     running: Annotated[bool, Meta(description="also stop it if it runs")] = False
 
 
-async def post_cancel(node: NodeApi, id: TaskId, body: CancelBody) -> ActAnswer:
+async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: CancelBody) -> ActAnswer:
     """Cancel a task before it starts, or stop it
 
     200: it will not run again. With `running`, the new `state` may be `suspect`: the task was stopped, and may have
     taken effect. It may also be `running`: the task is killed when the other tasks of its process have ended. 409:
     it is too late, and `state` says why.
+
+    The role `worker` may only stop a task of its queues that runs on a remote worker.
     """
+    if request[ROLE] == WORKER:
+        await check_may_stop(node, request[QUEUES], id, body.running)
     if body.running:
         state = await cancel_and_retry.stop(node, id, body.name())
         return ActAnswer(id_text(id), "cancelled" if state == "cancelled" else "stopped", state)

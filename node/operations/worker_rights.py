@@ -36,6 +36,18 @@ async def check_own(node: NodeApi, queues: frozenset[str], task_ids: Collection[
         raise ApiError(403, f"{text} {id_text(foreign)}", "id")
 
 
+async def check_may_stop(node: NodeApi, queues: frozenset[str], task_id: TaskId, running: bool) -> None:
+    """Raises ApiError 403 unless a cancel stops a task of ``queues`` that a remote worker has now. A process stops
+    its own task in this way if that ignores Celery's ``terminate``."""
+    await fresh(node)
+    found = node.ledger.describe(task_id)
+    if not running or found.state != "claimed" or found.session not in node.ledger.leases:
+        raise ApiError(
+            403, "the role of this token is worker; it may only stop a task that runs on a remote worker"
+        )
+    await check_own(node, queues, [task_id])
+
+
 def _not_leased(ledger: Ledger, queues: frozenset[str], task_ids: Collection[TaskId]) -> list[TaskId]:
     """Leaves out the tasks that are claimed for a worker which takes only tasks of ``queues``. That saves the look
     into the log for nearly all tasks."""

@@ -314,6 +314,7 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
         "POST /v1/log",
         "POST /v1/tasks",
         "POST /v1/tasks/states",
+        "POST /v1/tasks/{id}/cancel",
     }
     assert (await call.get("/v1/tasks/1?local=1", token=WORKER)).status == 403
 
@@ -346,7 +347,7 @@ def lease_tasks(node: LogNode, queues_of: dict[int, tuple[str, ...]]) -> None:
         node.apply(RaiseVersion(version, ()))
     session = node.join()
     for task_id, queues in queues_of.items():
-        (lease,) = node.apply(Enlist(f"w{task_id}", 1, 15_000, 0, queues, b"c" * 16, b"[]"))
+        (lease,) = node.apply(Enlist(f"host/{task_id}", 1, 15_000, 0, queues, b"c" * 16, b"[]"))
         node.apply(Claim(session, one(task_id), lease=lease.session))
         assert node.ledger.describe(task_id).session == lease.session
 
@@ -359,6 +360,21 @@ def test_a_lease_for_the_tokens_queues_saves_the_look_into_the_log(served: LogNo
         with pytest.raises(Refused, match="only for the queues mail, video"):
             log.keep_results([TaskResult(task_id, "f", b"1")])
     assert served.log.kept_results(Ids(((1, 3),))) == [TaskResult(1, "f", b"1")]
+
+
+def test_a_token_stops_only_tasks_of_its_queues_that_run_on_remote_workers(served: LogNode) -> None:
+    served.log.append([tasks(1), tasks(2, queue="pay"), tasks(3), tasks(4)])
+    lease_tasks(served, {1: (), 2: ()})
+    served.apply(Claim(served.join("n3"), one(3)))
+    stopped: list[object] = []
+    served.on_stop = stopped.append
+    client = served.client(queues=["mail"])
+    for task_id, is_running in ((1, False), (2, True), (3, True), (4, True), (4, False)):
+        with pytest.raises(Refused) as refused:
+            client.cancel(task_id, is_running)
+        assert refused.value.status == 403
+    client.cancel(1, True)
+    assert stopped == [1]
 
 
 def test_a_revoke_learns_whether_celerys_task_runs(served: LogNode) -> None:
