@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery import current_app
@@ -23,7 +23,7 @@ def hostname_of(node: str) -> str:
 
 
 def answer(client: Client, request: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Carries out the request, and returns a reply for each node. Raises NotSupported."""
+    """Carries out the request, and returns a reply for each node or host that runs tasks. Raises NotSupported."""
     command, arguments = request["method"], request["arguments"]
     replies: dict[str, Any]
     if command == "revoke":
@@ -50,10 +50,14 @@ def answer(client: Client, request: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _nodes(client: Client) -> dict[str, Mapping[str, Any]]:
-    """Returns the nodes that answer, each with what it says of itself."""
+    """Returns the nodes that answer and run tasks, each with what it says of itself, and the hosts of remote
+    workers."""
     try:
         try:
-            return {row["node"]: row for row in client.request("GET", "/v1/nodes")["nodes"] if row["up"]}
+            rows = client.request("GET", "/v1/nodes")["nodes"]
+            return _hosts(client) | {
+                row["node"]: row for row in rows if row["up"] and not row.get("coordinate_only")
+            }
         except Refused as error:
             if error.status != 403:
                 raise
@@ -61,6 +65,24 @@ def _nodes(client: Client) -> dict[str, Mapping[str, Any]]:
         return {_ANY_NODE: {}} if client.request("GET", "/v1/health")["ok"] else {}
     except ClusterUnreachable:
         return {}
+
+
+def _hosts(client: Client) -> dict[str, Mapping[str, Any]]:
+    """Remote workers are named after their hosts, as Celery's workers are. So those of one host count as one."""
+    try:
+        rows = client.request("GET", "/v1/workers")["workers"]
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return {}  # the nodes' release has no remote workers
+    hosts: dict[str, Mapping[str, Any]] = {}
+    for row in rows:  # the newest first
+        if row["state"] != "out of reach":
+            others = hosts.get(row["host"], row)["queues"]
+            queues = sorted({*others, *row["queues"]}) if others and row["queues"] else []
+            started = datetime.now(UTC) - timedelta(milliseconds=row["since_ms_ago"])
+            hosts[row["host"]] = {"queues": queues, "started": started.isoformat()}
+    return hosts
 
 
 def _queues(served: list[str] | None) -> list[dict[str, Any]]:
@@ -84,21 +106,22 @@ def _active(client: Client, is_safe: bool) -> dict[str, list[dict[str, Any]]]:
             with suppress(UnknownTask):
                 task = client.handle(row["id"]).info()
                 is_celerys = (task.handler or "").startswith(f"{APP}.") and task.queue != OWN_QUEUE
-                if not is_celerys or task.state != "running" or task.node not in found:
+                node = (task.node or "").partition("/")[0]  # a remote worker's name begins with its host
+                if not is_celerys or task.state != "running" or node not in found:
                     continue
                 body = task.arguments or {}
                 rest = body.get("celery", {})
                 headers = rest.get("headers", {})
                 name = headers.get("task") or str(task.handler).removeprefix(f"{APP}.")
                 priority = rest.get("properties", {}).get("priority")
-                found[task.node].append(
+                found[node].append(
                     {
                         "id": body.get("id") or task.id,
                         "name": headers.get("shadow") or name,
                         "type": name,
                         "args": headers.get("argsrepr") if is_safe else body.get("args", []),
                         "kwargs": headers.get("kwargsrepr") if is_safe else body.get("kwargs", {}),
-                        "hostname": hostname_of(task.node),
+                        "hostname": hostname_of(node),
                         "time_start": _seconds(row.get("started")),
                         "acknowledged": True,
                         "delivery_info": {**rest.get("delivery", {}), "priority": priority},

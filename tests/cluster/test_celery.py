@@ -22,16 +22,17 @@ from kombu.exceptions import ContentDisallowed
 from oncekeeper import TaskInfo
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from tests.support.celery_tasks import HOME, Shop, running_shop, survives_kills_and_revokes
+from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_postgres
 from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
 
 
-@pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+@pytest.fixture(scope="module", params=PLACES)
+def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with redis_server() as port:
         settings = {"result_backend": f"redis://127.0.0.1:{port}", "worker_concurrency": 2}
-        with running_shop(tmp_path_factory.mktemp("celery"), **settings) as running:
+        with running_shop(tmp_path_factory.mktemp("celery"), is_remote=request.param, **settings) as running:
             yield running
 
 
@@ -91,7 +92,7 @@ def test_headers_queue_priority_and_task_id_of_a_call_arrive(shop: Shop):
         7,
         "mail out",
         3,
-        "celery@n1",
+        shop.hostname,
     )
     assert task_of(shop, result, "executed").priority == 30
     eventually("both run", lambda: shop.effects("twice") == ["[]", "[]"])
@@ -100,8 +101,12 @@ def test_headers_queue_priority_and_task_id_of_a_call_arrive(shop: Shop):
 def test_a_task_is_sent_by_its_name_alone(shop: Shop):
     assert shop.app.send_task("odd name/ü", kwargs={"name": "odd"}).get(WAIT_S) == "odd"
     assert shop.client.submit("celery.echo", {"args": [5]}).result(WAIT_S) == 5
+    unknown = shop.app.send_task("nobody has it")
+    if shop.is_remote:  # it waits, because the next worker may have it
+        shop.client.handle(task_of(shop, unknown, "waiting").id).cancel()
+        return
     with pytest.raises(NotRegistered, match="nobody has it"):
-        shop.app.send_task("nobody has it").get(WAIT_S)
+        unknown.get(WAIT_S)
 
 
 def test_a_base_class_wraps_the_task_and_its_hooks_run(shop: Shop):
@@ -200,8 +205,8 @@ def test_tasks_that_are_revoked_expired_or_cancelled_do_not_run(shop: Shop):
 def test_running_tasks_are_listed_and_can_be_terminated(shop: Shop):
     results = [shop.wait.delay(name) for name in ("one", "two")]
     eventually("as many run as worker_concurrency", lambda: shop.effects("one") and shop.effects("two"))
-    assert shop.app.control.inspect().ping() == {"celery@n1": {"ok": "pong"}}
-    active = shop.app.control.inspect().active()["celery@n1"]
+    assert shop.app.control.inspect().ping() == {shop.hostname: {"ok": "pong"}}
+    active = shop.app.control.inspect().active()[shop.hostname]
     assert {(each["id"], each["name"], *each["args"]) for each in active} == {
         (results[0].id, "wait", "one"),
         (results[1].id, "wait", "two"),
@@ -216,9 +221,10 @@ def test_running_tasks_are_listed_and_can_be_terminated(shop: Shop):
 
 
 def test_health_checks_learn_the_queues_and_that_a_worker_is_up(shop: Shop):
-    inspect = shop.app.control.inspect(["celery@n1"])
-    assert "celery" in [queue["name"] for queue in inspect.active_queues()["celery@n1"]]
-    assert inspect.stats()["celery@n1"]["pid"] == shop.client.request("GET", "/v1/node")["pid"]
+    inspect = shop.app.control.inspect([shop.hostname])
+    assert "celery" in [queue["name"] for queue in inspect.active_queues()[shop.hostname]]
+    pid = None if shop.is_remote else shop.client.request("GET", "/v1/node")["pid"]
+    assert inspect.stats()[shop.hostname]["pid"] == pid
 
 
 def test_a_task_that_exits_fails_once(shop: Shop):
@@ -369,9 +375,10 @@ def test_chords_of_other_backends_end_once_if_members_die(tmp_path: Path, backen
 
 
 @pytest.mark.nightly
-def test_threads_run_pickled_tasks_if_the_application_asks_for_both(tmp_path: Path):
+@both_places
+def test_threads_run_pickled_tasks_if_the_application_asks_for_both(tmp_path: Path, is_remote: bool):
     settings = {"worker_pool": "threads", "accept_content": ["json", "pickle"]}
-    with running_shop(tmp_path, result_backend=f"file://{tmp_path}", **settings) as shop:
+    with running_shop(tmp_path, None, is_remote, result_backend=f"file://{tmp_path}", **settings) as shop:
         assert shop.describe.apply_async([{1}], serializer="pickle").get(WAIT_S) == "{1}"
         result = shop.wait.delay("thread")
         eventually("it runs", lambda: shop.effects("thread"))
@@ -409,11 +416,12 @@ def test_a_program_with_addresses_and_a_submitters_token_sends_revokes_and_pings
 
 
 @pytest.mark.nightly
-def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(tmp_path: Path):
+@both_places
+def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(tmp_path: Path, is_remote: bool):
     with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as database:
         database.execute("CREATE TABLE bookings (name)")
         settings = {"result_backend": f"file://{tmp_path}", "shop_database": f"sqlite:///{tmp_path}/shop.db"}
-        with running_shop(tmp_path, **settings) as shop:
+        with running_shop(tmp_path, is_remote=is_remote, **settings) as shop:
             shop.set("trap before a")
             shop.set("trap after b")
             steps = [shop.book.s(name=name) for name in "abc"]
@@ -424,9 +432,12 @@ def test_a_task_with_checks_sql_writes_once_and_its_chain_goes_on(tmp_path: Path
 
 
 @pytest.mark.nightly
-def test_tasks_survive_kills_with_the_log_in_postgresql(tmp_path: Path):
+@both_places
+def test_tasks_survive_kills_with_the_log_in_postgresql(tmp_path: Path, is_remote: bool):
     with (
         running_postgres() as port,
-        running_shop(tmp_path, {"log": log_url(port)}, result_backend=f"file://{tmp_path}") as shop,
+        running_shop(
+            tmp_path, {"log": log_url(port)}, is_remote, result_backend=f"file://{tmp_path}"
+        ) as shop,
     ):
         survives_kills_and_revokes(shop)

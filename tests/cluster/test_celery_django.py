@@ -18,6 +18,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.docs import examples
+from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_server
 from tests.support.procedures import commands_of
 from tests.support.real_cluster import RealCluster
@@ -26,11 +27,13 @@ PROJECT = Path(__file__).parents[1] / "support/celery_site"
 
 
 class Site:
-    def __init__(self, folder: Path, port: int, nodes: int, env: dict[str, str]) -> None:
+    def __init__(self, folder: Path, port: int, nodes: int, is_remote: bool, env: dict[str, str]) -> None:
         shutil.copytree(PROJECT, folder / "mysite")
         self._port = port
         self._env = {"SITE_PORT": str(port), "PYTHONPATH": str(folder), **env}
-        self.cluster = RealCluster(folder, nodes=nodes, app="mysite.celery:app", env=self._env)
+        self.cluster = RealCluster(
+            folder, nodes=nodes, app="mysite.celery:app", env=self._env, is_remote=is_remote
+        )
 
     def python(self, *words: str, **env: str) -> str:
         env = {**os.environ, **self._env, "ONCEKEEPER_CLUSTER": str(self.cluster.cluster.dir), **env}
@@ -59,9 +62,9 @@ class Site:
 
 
 @contextmanager
-def running(folder: Path, nodes: int, **env: str) -> Iterator[Site]:
+def running(folder: Path, nodes: int, is_remote: bool = False, **env: str) -> Iterator[Site]:
     with running_server() as server:
-        site = Site(folder, server.port, nodes, env)
+        site = Site(folder, server.port, nodes, is_remote, env)
         try:
             site.step("migrate")
             site.cluster.start()
@@ -71,15 +74,15 @@ def running(folder: Path, nodes: int, **env: str) -> Iterator[Site]:
             site.cluster.close()
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with running(tmp_path_factory.mktemp("site"), 1) as site:
+@pytest.fixture(scope="module", params=PLACES)
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with running(tmp_path_factory.mktemp("site"), 1, request.param) as site:
         yield site
 
 
 def test_shared_tasks_run_after_the_commit_and_their_results_are_rows(site: Site) -> None:
     assert site.step("calls") == {"chord": 10, "row": ["mysite.tasks.total", "SUCCESS"], "notes": [1, 0]}
-    assert site.cluster.log_text("n1").count("worker_max_tasks_per_child has no effect") == 1
+    assert site.cluster.handlers_log().count("worker_max_tasks_per_child has no effect") == 1
 
 
 def test_rows_that_the_admin_writes_while_the_node_runs_fire_as_under_beat(site: Site) -> None:
@@ -182,8 +185,9 @@ def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) 
 
 
 @pytest.mark.nightly
-def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path) -> None:
-    with running(tmp_path, 3) as site:
+@both_places
+def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path, is_remote: bool) -> None:
+    with running(tmp_path, 3, is_remote) as site:
         site.step("many_rows")
         site.kill_leaders("often", 4, 10)
         site.step("end_rows")
@@ -198,8 +202,11 @@ def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path)
 
 
 @pytest.mark.nightly
-def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(tmp_path: Path) -> None:
-    with running(tmp_path, 3, SITE_SCHEDULER="celery.beat:PersistentScheduler") as site:
+@both_places
+def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(
+    tmp_path: Path, is_remote: bool
+) -> None:
+    with running(tmp_path, 3, is_remote, SITE_SCHEDULER="celery.beat:PersistentScheduler") as site:
         site.kill_leaders("settings", 4, 2)
         client = site.cluster.client
         (row,) = (
@@ -223,8 +230,11 @@ def without_effect(site: Site, beginning: str) -> Counter[str]:
 
 
 @pytest.mark.nightly
-def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(tmp_path: Path) -> None:
-    with running(tmp_path, 3) as site:
+@both_places
+def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(
+    tmp_path: Path, is_remote: bool
+) -> None:
+    with running(tmp_path, 3, is_remote) as site:
         site.step("orders")
         site.kill_leaders("order", 3, 5)
         eventually("all orders have ended", lambda: len(site.notes("order")) == 400, 120)

@@ -9,15 +9,17 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.celery_tasks import Shop, running_shop
+from tests.support.places import PLACES
 
 pytestmark = pytest.mark.nightly
 
 
-@pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+@pytest.fixture(scope="module", params=PLACES)
+def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     home = tmp_path_factory.mktemp("celery")
     with running_shop(
         home,
+        is_remote=request.param,
         result_backend=f"tests.support.celery_tasks:FailingFiles+file://{home}",
         worker_concurrency=1,
         worker_deduplicate_successful_tasks=True,

@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -198,10 +199,11 @@ def _listen(home: Path) -> None:
 class Shop:
     """What a test sees: the application as a sender has it, and its effects."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, is_remote: bool = False) -> None:
         from oncekeeper import Client
 
-        self.home = home
+        self.home, self.is_remote = home, is_remote
+        self.hostname = f"celery@{socket.gethostname() if is_remote else 'n1'}"
         self.app = celery_of(home)
         self.client = Client(home / "oncekeeper-data")
 
@@ -223,10 +225,13 @@ class Shop:
 
 
 @contextmanager
-def running_shop(home: Path, log: dict[str, Any] | None = None, **settings: Any) -> Iterator[Shop]:
+def running_shop(
+    home: Path, log: dict[str, Any] | None = None, is_remote: bool = False, **settings: Any
+) -> Iterator[Shop]:
     from unittest.mock import patch
 
     from oncekeeper.node.cluster.directory import create
+    from tests.support.places import place_settings, remote_workers
 
     data = home / "oncekeeper-data"
     (home / "effects").touch()
@@ -234,17 +239,17 @@ def running_shop(home: Path, log: dict[str, Any] | None = None, **settings: Any)
     root = Path(__file__).resolve().parents[2]
     create(
         data,
-        log_settings=log,
         nodes=1,
-        app=f"{__name__}:app",
         app_dir=root,
         settings={"session_timeout_ms": 20_000},
+        **place_settings(f"{__name__}:app", is_remote, log),
     )
-    shop = Shop(home)
+    shop = Shop(home, is_remote)
     with patch.dict(os.environ, {HOME: str(home)}):
         shop.command("cluster", "up", "--detach")
     try:
-        yield shop
+        with remote_workers(home, f"{__name__}:app", int(is_remote), app_dir=root, env={HOME: str(home)}):
+            yield shop
     finally:
         shop.command("cluster", "down", "--timeout", "5")
         shop.app.close()
