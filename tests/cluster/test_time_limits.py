@@ -15,6 +15,7 @@ from oncekeeper.errors import TaskFailed
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import PLACES, place_settings, remote_workers
 from tests.support.real_cluster import ALONE
 
 APP = """
@@ -61,15 +62,19 @@ async def on_loop(hangs: bool) -> None:
 WITHOUT_LIMIT = ("isolated", "on_cpu", "on_loop", "on_thread")
 
 
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+@pytest.fixture(scope="module", params=PLACES)
+def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder = tmp_path_factory.mktemp("time_limits")
     (folder / "timed_letters.py").write_text(APP)
     settings = {**ALONE, "stall_ms": 1000, "cpu_workers": 1}
-    create(folder / "oncekeeper-data", nodes=1, app="timed_letters:app", app_dir=folder, settings=settings)
+    place = place_settings("timed_letters:app", request.param)
+    create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=settings, **place)
     oncekeeper(folder, "cluster", "up", "--detach")
     try:
-        with pytest.MonkeyPatch.context() as patch:
+        with (
+            remote_workers(folder, "timed_letters:app", int(request.param)),
+            pytest.MonkeyPatch.context() as patch,
+        ):
             patch.syspath_prepend(folder)
             patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
             yield folder
