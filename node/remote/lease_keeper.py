@@ -4,6 +4,7 @@ hundreds of workers may come at once, and each renews its lease every few second
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.links import packed
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.testimony import testimonies
 from oncekeeper.raft.ledger.commands import (
@@ -30,9 +32,12 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.messages import ENTRY_BYTES_MAX
 from oncekeeper.worker.remote_messages import Outcomes, Statement
 
 COMMANDS_MAX = 500
+BYTES_MAX = ENTRY_BYTES_MAX // 2
+"""Raft refuses a proposal that is too large, and with it the renewals of all other workers."""
 _FACTS = {int(fact): fact for fact in Fact}
 
 
@@ -123,15 +128,25 @@ class LeaseKeeper:
                     await self._is_urgent.wait()
             await self._round()
 
+    def _next_commands(self) -> tuple[list[tuple[Command, asyncio.Future[Answer]]], list[Command]]:
+        """Takes out what fits one proposal. The commands that were asked for come first."""
+        groups: list[tuple[Command, ...]] = [
+            (each,) for each in _with_each_code_once([command for command, _ in self._asked[:COMMANDS_MAX]])
+        ]
+        groups = [*groups, *self._closing.values()][:COMMANDS_MAX]
+        sizes = itertools.accumulate(len(packed(group)) for group in groups)
+        groups = groups[: max(1, sum(size <= BYTES_MAX for size in sizes))]
+        asked, self._asked = self._asked[: len(groups)], self._asked[len(groups) :]
+        for lease in list(self._closing)[: len(groups) - len(asked)]:
+            del self._closing[lease]
+        return asked, [command for group in groups for command in group]
+
     async def _round(self) -> None:
-        asked, self._asked = self._asked[:COMMANDS_MAX], self._asked[COMMANDS_MAX:]
+        asked, commands = self._next_commands()
         pings, self._pings = self._pings, {}
-        closing = [self._closing.pop(lease) for lease in list(self._closing)[:COMMANDS_MAX]]
         if not (self._asked or self._closing):
             self._has_work.clear()
             self._is_urgent.clear()
-        commands = _with_each_code_once([command for command, _ in asked])
-        commands += [command for some in closing for command in some]
         try:
             effects = await self._propose((*commands, Keep(tuple(pings))), max(1_000, 2 * self._round_ms))
         except (Unavailable, OutcomeUnknown) as error:
