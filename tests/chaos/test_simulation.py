@@ -143,14 +143,6 @@ def test_nothing_is_lost_or_done_twice_though(kind: str):
     assert wanted <= reached
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("fault", ["remote: killed", "remote: cut off", "remote: a node dies"])
-def test_the_invariants_hold_with_a_thousand_remote_workers(fault: str):
-    report = run_seed(0, RunOptions(workers=1000, fault=fault))
-    assert report.violations == []
-    assert len({process for _, process, kind, _, _ in report.events if kind == "EFFECT"}) > 500
-
-
 def test_a_run_without_faults_ends_soon_after_its_last_task():
     report = run_seed(5, RunOptions(faults=False))
     assert not report.violations

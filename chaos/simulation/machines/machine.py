@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import mmap
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,7 +36,8 @@ class MemoryJournal(Journal):
         size = JOURNAL_BYTES
         self.path = path
         self.born_ns = born_ns
-        self.data = bytearray(size + CELLS_BYTES)
+        # Only the pages that are written take memory and time. A run may have ten thousand journals.
+        self.data = mmap.mmap(-1, size + CELLS_BYTES, flags=mmap.MAP_PRIVATE)
         self._view = memoryview(self.data)
         self._words = self._view.cast("Q")
         self._entries = FREE_ENTRIES.copy()

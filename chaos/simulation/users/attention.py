@@ -38,7 +38,13 @@ class Attention:
         async def look(face: LocalNodeApi) -> tuple[Stall, ...]:
             if node not in self._watches:
                 self._watches[node] = StallWatch(
-                    face, node.coordinator, node.counts, node.pools.at_work, self._stall_ms
+                    face,
+                    node.coordinator,
+                    node.counts,
+                    node.runners.at_work,
+                    self._stall_ms,
+                    None,
+                    face.lacks_worker,
                 )
             await self._watches[node].look(clock.lease_ms(), clock.wall_ms())
             return self._watches[node].stalls
