@@ -23,9 +23,9 @@ from oncekeeper.chaos.bench.workers import stand_ins
 from oncekeeper.chaos.bench.workers.app import app, remote_no_op, remote_start
 from oncekeeper.chaos.bench.workers.load import (
     THREADS,
-    all_at_once,
     idle_cost,
     resting_percent,
+    starting,
     waiting_tasks,
 )
 from oncekeeper.chaos.harness.waiting import eventually
@@ -143,7 +143,7 @@ def _stand_ins(plan: BenchPlan, nodes: BenchNodes, alone: Mapping[str, float]) -
         return stand_ins.READY in output.read_text()
 
     try:
-        yield all_at_once(
+        yield starting(
             nodes, plan.stand_ins, "stand-ins", lambda: eventually(stand_ins.READY, are_ready, READY_S_MAX)
         )
         yield idle_cost(plan, nodes, plan.stand_ins, "stand-ins", alone)

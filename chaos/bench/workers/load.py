@@ -11,6 +11,7 @@ from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import cpu_s, machine_cpu_s
 from oncekeeper.chaos.bench.workers.app import WAIT_S, remote_wait
+from oncekeeper.chaos.bench.workers.stand_ins import AT_ONCE
 
 THREADS = 8
 RUN_S_MAX = 300.0
@@ -44,7 +45,7 @@ def idle_cost(
     )
 
 
-def all_at_once(nodes: BenchNodes, count: int, who: str, start: Callable[[], object]) -> BenchRow:
+def starting(nodes: BenchNodes, count: int, who: str, start: Callable[[], object]) -> BenchRow:
     """``start`` starts the workers, and returns when all have a lease."""
 
     def places() -> tuple[object, object]:
@@ -55,7 +56,7 @@ def all_at_once(nodes: BenchNodes, count: int, who: str, start: Callable[[], obj
     is_calm = places() == before
     cpu_ms = 10 * sum(used.values()) * took_s / count
     return BenchRow(
-        f"{count:,} {who} start at once",
+        f"{count:,} {who} start, the first {min(count, AT_ONCE)} at once",
         f"all have a lease after {took_s:.1f} s; the nodes have {'kept' if is_calm else 'NOT kept'} their sessions "
         f"and their leader, and used {cpu_ms:.1f} ms of CPU for each",
         {

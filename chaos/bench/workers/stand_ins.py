@@ -14,7 +14,8 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import cast
+from itertools import pairwise
+from pathlib import Path
 
 import msgspec
 import uvloop
@@ -26,6 +27,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.agent.agent import Agent, AgentSettings
 from oncekeeper.node.agent.websocket import Dialer
 from oncekeeper.node.cluster.spawning import die_with
+from oncekeeper.node.pools.events import PoolEvent, PoolSettings
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.system import raise_descriptor_limit
 from oncekeeper.worker.handlers import calls_of_app
@@ -33,17 +35,27 @@ from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report, Work
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 
 READY = "all stand-ins have a lease"
+AT_ONCE, LATER_AT_ONCE = 100, 20
+"""So many start together. During the TLS handshakes of a large group, this one process would miss the deadlines of
+those that are connected."""
 
 
-class StandInPools:
-    """As much of WorkerPools as an Agent needs while nothing fails."""
+class StandInPools(WorkerPools):
+    """Pools without processes and journals."""
 
     def __init__(
-        self, handlers: dict[str, HandlerInfo], threads: int, on_reports: Callable[[list[Report]], None]
+        self,
+        handlers: dict[str, HandlerInfo],
+        threads: int,
+        on_reports: Callable[[list[Report]], None],
+        on_event: Callable[[PoolEvent], None],
     ) -> None:
+        super().__init__("", "", PoolSettings(cpu_workers=0), Path(), 1, on_reports, on_event)
         self.handlers = handlers
         self._threads = threads
-        self._on_reports = on_reports
+
+    async def start(self) -> None:
+        pass
 
     def rooms(self) -> dict[str, int]:
         return {"io": self._threads}
@@ -63,15 +75,6 @@ class StandInPools:
     def kill_all(self) -> None:
         sys.exit("a stand-in has lost its lease")
 
-    async def _wait_for_nothing(self, *_: object) -> None:
-        pass
-
-    def _do_nothing(self, *_: object) -> None:
-        pass
-
-    start = stop = _wait_for_nothing
-    set_lease = release = forget_doubts = _do_nothing
-
 
 async def run(count: int, threads: int) -> None:
     cluster = find_cluster()
@@ -81,16 +84,21 @@ async def run(count: int, threads: int) -> None:
         Agent(
             AgentSettings(host="stand-in", release="stand-in", secret=secrets.token_bytes(SECRET_BYTES)),
             [partial(dialer.connect, url) for url in cluster.urls],
-            lambda on_reports, _: cast(WorkerPools, StandInPools(handlers, threads, on_reports)),
+            partial(StandInPools, handlers, threads),
             lambda: time.monotonic_ns() // 1_000_000,
         )
         for _ in range(count)
     ]
     async with asyncio.TaskGroup() as group:
-        for agent in agents:
-            group.create_task(agent.run())
-        await eventually_async(READY, lambda: all(agent.lease for agent in agents))
+        for at, end in pairwise([0, *range(AT_ONCE, count, LATER_AT_ONCE), count]):
+            for agent in agents[at:end]:
+                group.create_task(agent.run())
+            await eventually_async(READY, partial(_have_leases, agents[at:end]))
         print(READY, flush=True)
+
+
+def _have_leases(agents: list[Agent]) -> bool:
+    return all(agent.lease for agent in agents)
 
 
 if __name__ == "__main__":
