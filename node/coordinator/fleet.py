@@ -15,7 +15,7 @@ for the last ones. Nothing here decides whether a task may run: a wrong guess on
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
 from typing import Final
 
@@ -34,6 +34,9 @@ AHEAD_US: Final = 20_000
 REST_MS: Final = 200
 TURN_MS: Final = 1_000
 HUNGRY_LOOK_MS: Final = 250
+WORKERS_A_LOOK: Final = 64
+"""In one lane. A claim for thousands of workers would keep every node busy for longer than its session lasts. And
+all nodes would take the same slots before they hear that the others are hungry."""
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -42,7 +45,7 @@ class _Group(msgspec.Struct, eq=False):
     queues: frozenset[str]
     takes: Mapping[str, str]
     size: int = 0
-    open: dict[str, dict[int, RemoteWorker]] = {}
+    open: dict[str, OrderedDict[int, RemoteWorker]] = {}
     """For each lane: the workers whose slots are not all taken by long tasks. The first one is next."""
 
     def serves(self, queue: str) -> bool:
@@ -70,6 +73,7 @@ class Fleet:
         self._used: Counter[LoadKey] = Counter()  # by all nodes
         self._hungry: set[tuple[str, str]] = set()
         self._was_hungry: set[tuple[str, str]] = set()
+        self._seated: defaultdict[str, set[int]] = defaultdict(set)  # in this look, by lane
         self._rests_until_ms: dict[int, int] = {}
         self._refused: RunMap[frozenset[str]] = (
             RunMap()
@@ -143,7 +147,7 @@ class Fleet:
             self._list(worker, lane)
 
     def _list(self, worker: RemoteWorker, lane: str) -> None:
-        workers = self._groups[worker.queues, worker.code].open.setdefault(lane, {})
+        workers = self._groups[worker.queues, worker.code].open.setdefault(lane, OrderedDict())
         if SLOT * worker.rooms.get(lane, 0) > self._used[worker.lease, lane, True]:
             workers[worker.lease] = worker
         else:
@@ -154,6 +158,7 @@ class Fleet:
     def begin(self, now_ms: int) -> None:
         """Begins a look at what may be claimed. ``end`` must follow."""
         self._now_ms = now_ms
+        self._seated.clear()
         self._was_hungry, self._hungry = self._hungry, set()
 
     def end(self) -> None:
@@ -174,6 +179,8 @@ class Fleet:
         """Returns a worker for the first tasks of the piece, and how many it gets.
 
         ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
+        if len(self._seated[lane]) >= WORKERS_A_LOOK:
+            return None
         queue, handler = piece.batch.queue, piece.batch.handler
         count, unfit = self.unfit(piece)
         for name, group in self._groups.items():
@@ -184,13 +191,15 @@ class Fleet:
                 continue
             rivals = self._rivals(group, lane)
             kept = sum(slots for other, slots in reserved.items() if other != queue and group.serves(other))
-            for lease, worker in workers.items():
+            for _ in range(len(workers)):
+                # Workers take turns. One without room goes to the end, too, or each call would look at it again.
+                lease, worker = next(iter(workers.items()))
+                workers.move_to_end(lease)
                 if self._rests_until_ms.get(lease, 0) > self._now_ms:
                     continue
                 if (room := self._free(worker, lane, parts == SLOT, rivals, kept) // parts) > 0:
-                    # Both go to the end, so that workers and groups take turns.
-                    workers[lease] = workers.pop(lease)
-                    self._groups[name] = self._groups.pop(name)
+                    self._groups[name] = self._groups.pop(name)  # groups take turns
+                    self._seated[lane].add(lease)
                     # Tasks are spread, but not in less than a slot takes: each worker costs a claim and a message.
                     spread = max(-(-count // len(workers)), SLOT // parts)
                     return Seat(lease, worker.name, lane, parts), min(room, count, spread)

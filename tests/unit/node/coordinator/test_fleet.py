@@ -58,6 +58,15 @@ def test_short_tasks_fill_a_slot_of_one_worker_before_the_next_gets_some():
     assert fill(fleet, tasks(50), parts=2) == {0: 20, 1: 20, 2: 10}
 
 
+def test_each_look_fills_only_some_of_many_workers_and_the_next_one_goes_on_with_the_others():
+    fleet = fleet_of(*(worker(lease, 2) for lease in range(100)))
+    looks = []
+    for _ in range(3):
+        fleet.begin(0)
+        looks.append(fill(fleet, tasks()))
+    assert looks == [dict.fromkeys(range(64), 2), dict.fromkeys(range(64, 100), 2), {}]
+
+
 def test_slots_that_other_nodes_use_are_taken_only_when_those_have_freed_them():
     fleet = fleet_of(worker(1, 8))
     fleet.others_use("n2", NodeLoad({(1, "io", True): 6 * SLOT}))
