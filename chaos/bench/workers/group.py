@@ -28,7 +28,7 @@ from oncekeeper.chaos.bench.workers.load import (
     starting,
     waiting_tasks,
 )
-from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.chaos.harness.waiting import NotInTime, eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses, worker_environment
 from oncekeeper.cli.output import CliError
 from oncekeeper.node.cluster.cores import usable_cores
@@ -148,6 +148,9 @@ def _stand_ins(plan: BenchPlan, nodes: BenchNodes, alone: Mapping[str, float]) -
         )
         yield idle_cost(plan, nodes, plan.stand_ins, "stand-ins", alone)
         yield waiting_tasks(plan, nodes, plan.stand_ins, "stand-ins")
+    except NotInTime:
+        are_ready()  # their end would explain it
+        raise
     finally:
         process.kill()
         process.wait()

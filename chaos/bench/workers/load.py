@@ -14,7 +14,7 @@ from oncekeeper.chaos.bench.workers.app import WAIT_S, remote_wait
 from oncekeeper.chaos.bench.workers.stand_ins import AT_ONCE
 
 THREADS = 8
-RUN_S_MAX = 300.0
+LATE_S_MAX = 120.0
 
 
 def busy_percent(nodes: BenchNodes, meanwhile: Callable[[], object]) -> tuple[dict[str, float], float]:
@@ -74,7 +74,7 @@ def waiting_tasks(plan: BenchPlan, nodes: BenchNodes, count: int, who: str) -> B
     tasks = int(most * (plan.live_s + 2 * WAIT_S))
     remote_wait.submit_many([{"number": number} for number in range(tasks)])
     machine_s = machine_cpu_s()
-    used, took_s = busy_percent(nodes, lambda: wait_for_starts(skipped + tasks, RUN_S_MAX))
+    used, took_s = busy_percent(nodes, lambda: wait_for_starts(skipped + tasks, plan.live_s + LATE_S_MAX))
     cores = (machine_cpu_s() - machine_s) / took_s
     ran = starts(skipped)
     if sorted(number for number, _, _ in ran) != list(range(tasks)):
