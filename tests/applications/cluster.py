@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import math
 import signal
 import time
 from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
+from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.errors import Refused
@@ -16,12 +19,13 @@ from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.node.cluster.directory import create, read_secret
 from oncekeeper.node.cluster.settings import SETTINGS as KNOWN
 from tests.applications.plan import FORGETS_S, World
-from tests.applications.witness import NODE_VARIABLE
+from tests.applications.witness import NODE_VARIABLE, WORKER_VARIABLE
 
 PARTITIONS = 6
 NODES_USER = "nodes"
-FROZEN_S = 2.0
-STOPS_S = 60.0
+KILL_AFTER_S = {"kill": 0.0, "freeze": 2.0, "stop": 60.0}
+WORKERS = 2
+WORKER_OPTIONS = "--threads", "64", "--cpu-workers", "1", "--isolated-workers", "1"
 SETTINGS = {
     "session_timeout_ms": 20_000,  # a busy machine shall cost no node its session
     "testimony_wait_ms": 90_000,  # each killed node comes back in time, so a task that never started is in no doubt
@@ -29,6 +33,7 @@ SETTINGS = {
     "cpu_workers": 1,
     "isolated_workers": 1,
 }
+REMOTE_SETTINGS = {"testimony_wait_ms": 3_000, "worker_lease_ms": 10_000}  # a killed worker never testifies
 # No setting changes how long the ledger remembers. Python imports this file when a node starts.
 FORGETFUL = f"""\
 import sys
@@ -68,13 +73,16 @@ class NoAnswer(Exception):
 
 class Cluster(NodeProcesses):
     def __init__(self, folder: Path, module: str, log_url: str, world: World) -> None:
-        log = {"log": log_url, "partitions": PARTITIONS}
+        log = {"log": log_url, "partitions": PARTITIONS} | (
+            {"coordinate_only": True} if world.is_remote else {}
+        )
+        settings = SETTINGS | (REMOTE_SETTINGS if world.is_remote else {})
         made = create(
             folder / "data",
             nodes=3,
-            app=f"{module}:app",
+            app="" if world.is_remote else f"{module}:app",
             app_dir=folder,
-            settings={name: value for name, value in SETTINGS.items() if name in KNOWN},  # in another tree
+            settings={name: value for name, value in settings.items() if name in KNOWN},  # in another tree
             log_settings=log,
             http_tls=False,
         )
@@ -87,6 +95,7 @@ class Cluster(NodeProcesses):
         self._api = ApiClient([], http_token(read_secret(made.dir)))
         self._kill_at: dict[str, float] = {}
         self.pids: dict[str, int] = {}
+        self.lost_workers: dict[str, float] = {}
 
     def close(self) -> None:
         super().close()
@@ -96,7 +105,7 @@ class Cluster(NodeProcesses):
         """Lets ``tend`` end a node: it is killed at once, or after it was frozen; or it stops by itself."""
         if fault != "kill":
             self.signal(node, signal.SIGSTOP if fault == "freeze" else signal.SIGTERM)
-        at = time.time() + {"kill": 0, "freeze": FROZEN_S, "stop": STOPS_S}[fault]
+        at = time.time() + KILL_AFTER_S[fault]
         self._kill_at[node] = min(at, self._kill_at.get(node, at))
 
     def tend(self) -> int:
@@ -203,3 +212,61 @@ class Cluster(NodeProcesses):
             if reply.status < 500:
                 raise Refused(f"{path}: {reply.document()}", reply.status)
         raise NoAnswer(path)
+
+
+class RemoteCluster(Cluster):
+    """Its nodes have no application. Each remote worker that ends is replaced by one with a new name."""
+
+    def __init__(self, folder: Path, module: str, log_url: str, world: World) -> None:
+        super().__init__(folder, module, log_url, world)
+        self._workers = WorkerProcesses(
+            self.cluster, f"{module}:app", folder, folder / "workers", self.environment
+        )
+        self._started: list[str] = []
+        self._end_at: dict[str, float] = {}
+        self._victims = itertools.cycle(("worker", "node", "both"))
+
+    def close(self) -> None:
+        self._workers.kill(*self._workers.processes)
+        super().close()
+
+    def strike(self, node: str, fault: str) -> None:
+        """``node`` may also be a remote worker. Then the fault hits it, its gateway, or both."""
+        if node in self.names:
+            super().strike(node, fault)
+            return
+        victim = next(self._victims)
+        if victim != "worker" and (gateway := self._workers.gateways(node)[-1]) in self.processes:
+            super().strike(gateway, fault)
+        if victim != "node" and node in self._workers.processes:
+            if fault != "stop":
+                self.lost_workers.setdefault(node, time.time())
+            if fault != "kill":
+                self._workers.signal(node, signal.SIGSTOP if fault == "freeze" else signal.SIGTERM)
+            at = time.time() + KILL_AFTER_S[fault]
+            self._end_at[node] = min(at, self._end_at.get(node, at))
+
+    def tend(self) -> int:
+        workers, ended = self._workers, super().tend()
+        for name, process in list(workers.processes.items()):
+            if process.poll() is not None and name not in self._end_at:
+                raise RuntimeError(f"{name} has ended by itself:\n{workers.log_text(name)[-3000:]}")
+            if process.returncode is not None or self._end_at.get(name, math.inf) <= time.time():
+                if process.returncode != 0:
+                    self.lost_workers.setdefault(name, time.time())
+                workers.kill(name)
+                del self._end_at[name]
+                ended += 1
+        while len(workers.processes) < WORKERS:
+            self._started.append(name := f"w{len(self._started) + 1}")
+            workers.start(name, *WORKER_OPTIONS, env={WORKER_VARIABLE: name})
+        return ended
+
+    def has_lapses(self) -> bool:
+        logs = map(self._workers.log_text, list(self._started))
+        return super().has_lapses() or any("no node has renewed the lease" in log for log in logs)
+
+    def is_whole(self) -> bool:
+        names = list(self._workers.processes)
+        is_connected = len(names) == WORKERS and all(map(self._workers.gateways, names))
+        return is_connected and not self._end_at and super().is_whole()

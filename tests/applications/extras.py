@@ -7,6 +7,7 @@ from types import ModuleType
 
 from tests.applications.audit import Audited
 from tests.applications.cluster import Cluster
+from tests.applications.plan import World
 
 RATED = 120
 SOURCE = """\
@@ -39,7 +40,7 @@ HANDLERS = {f"drawn.extra_{name}" for name in ("runs", "retries", "doubts", "dou
 
 
 class Extras:
-    def __init__(self, cluster: Cluster, module: ModuleType) -> None:
+    def __init__(self, cluster: Cluster, module: ModuleType, world: World) -> None:
         """Submits the tasks. ``extra_runs`` runs until the witness has the line "release"."""
         self._cluster = cluster
         self.runs = [
@@ -49,7 +50,9 @@ class Extras:
         unwritten = module.app.client.submit("drawn.unwritten", {}, queue="default")
         self._tasks = [
             *(Audited(task_id, "running", "extra", "drawn.extra_runs") for task_id in self.runs),
-            Audited(unwritten.id, "dead", "default", "drawn.unwritten", errors=("not registered",)),
+            Audited(unwritten.id, "waiting", "default", "drawn.unwritten")  # the next worker may have it
+            if world.is_remote
+            else Audited(unwritten.id, "dead", "default", "drawn.unwritten", errors=("not registered",)),
         ]
         for name, state, queue, error in (
             ("retries", "delayed", "extra", "ValueError"),

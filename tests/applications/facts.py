@@ -25,6 +25,8 @@ class Run:
     ``error`` that was not planned. Empty: it still runs, or has died with its process."""
     error: str = ""
     results: dict[str, list[str | None]] = field(default_factory=dict)
+    on: str = ""
+    """The name of its node, or of its remote worker."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +62,9 @@ class Facts:
         """When each process that ran a task was last seen alive."""
         self.dead: set[int] = set()
         self.kills: list[float] = []
-        """When nodes were killed or stopped, or lost their connections to the database."""
+        """When nodes or remote workers were killed or stopped, or lost their connections to the database."""
+        self.lost_workers: dict[str, float] = {}
+        """When each remote worker was killed, or frozen before that. Its journal is lost with it."""
         self.is_cut = False
         self.has_lapses = False
         """Whether a node has lost its session and lived on. Nobody plans that, but a slow machine can cause it."""
@@ -86,7 +90,8 @@ class Facts:
                 line | {"answer": "unknown"} if is_repeated and line["answer"] == "refused" else line
             )
         elif what == "start":
-            task.runs.append(Run(line["token"], line["id"], line["by"], line["pid"], line["at"], line["at"]))
+            head = line["token"], line["id"], line["by"], line["pid"]
+            task.runs.append(Run(*head, line["at"], line["at"], on=line.get("on", "")))
             self.alive.setdefault(line["pid"], 0)
         elif "token" in line:
             self._take_of_run(task, next(run for run in task.runs if run.token == line["token"]), line)

@@ -25,6 +25,9 @@ from tests.applications.plan import DAY_S, Application, Job, Step
 # If a process lives so long after a handler's end, the worker has written that end down. After a return it first
 # stores tasks and the result.
 NOTED_S = {"returned": 4.0, "raised": 1.0, "gave up": 1.0}
+# A remote worker's journal does not outlive it. So an end counts only when a node has settled it, which takes
+# longer if a node was down.
+SETTLED_S, SETTLED_AFTER_KILL_S = 4.0, 30.0
 
 
 @dataclass(frozen=True)
@@ -103,6 +106,10 @@ class _Model:
     def _is_in_doubt(self, run: Run) -> bool:
         if run.how in ("doubted", "crashed", "stopped", "was cut"):
             return True
+        if (lost := self.facts.lost_workers.get(run.on)) is not None:
+            was_down = any(run.last - SETTLED_AFTER_KILL_S < at < lost for at in self.facts.kills)
+            if lost < run.last + (SETTLED_AFTER_KILL_S if was_down else SETTLED_S):
+                return True
         return run.pid in self.facts.dead and self.facts.alive[run.pid] < run.last + NOTED_S.get(
             run.how, math.inf
         )

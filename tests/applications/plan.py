@@ -27,6 +27,7 @@ class World:
     has_outbox: bool = True
     kills: bool = False
     forgets: bool = False
+    is_remote: bool = False  # the nodes have no application, and remote workers run the handlers
 
 
 WORLDS = {
@@ -37,6 +38,9 @@ WORLDS = {
         World("no-outbox", has_outbox=False),
         World("no-outbox-kills", has_outbox=False, kills=True),
         World("forgets", forgets=True),
+        World("remote", is_remote=True),
+        World("remote-kills", kills=True, is_remote=True),
+        World("remote-no-outbox-kills", has_outbox=False, kills=True, is_remote=True),
     )
 }
 

@@ -10,6 +10,7 @@ from tests.applications.plan import POISON_CRASHES, Application, Job, Step, Worl
 PULLED_TTR_S = 25
 HEAD = """\
 import asyncio
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,14 +20,15 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from oncekeeper import App, GiveUp, InDoubt, checks
-from tests.applications.witness import FAILS_AT_COMMIT, Undo, Witness, in_pool, in_thread
+from tests.applications.witness import FAILS_AT_COMMIT, WORKER_VARIABLE, Undo, Witness, in_pool, in_thread
 
 outside = Witness(Path(__file__).parent)
 engine = create_engine({url!r}, pool_size=5, max_overflow=0, pool_timeout=120)
 async_engine = create_async_engine({url!r}, pool_size=3, max_overflow=0, pool_timeout=120)
 sessions, async_sessions = sessionmaker(engine), async_sessionmaker(async_engine)
 marks, async_marks = checks.sql(engine), checks.sql(async_engine)
-app = App("drawn", cluster=outside.folder / "data", outbox={outbox}, ttr="5m", retry_delay="50ms")
+cluster = None if WORKER_VARIABLE in os.environ else outside.folder / "data"
+app = App("drawn", cluster=cluster, outbox={outbox}, ttr="5m", retry_delay="50ms")
 """
 
 MISHAPS = {

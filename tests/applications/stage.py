@@ -24,7 +24,7 @@ from typing import Any
 import psycopg
 
 from tests.applications.audit import audit
-from tests.applications.cluster import NODES_USER, Cluster, NoAnswer
+from tests.applications.cluster import NODES_USER, Cluster, NoAnswer, RemoteCluster
 from tests.applications.extras import HANDLERS, Extras
 from tests.applications.facts import ENDED, Facts
 from tests.applications.model import Verdict, Wait, judge
@@ -138,7 +138,10 @@ class _Stage:
         self.rest = b""
         self.database = stack.enter_context(psycopg.connect(url, autocommit=True))
         self.database.execute(TABLES)
-        self.cluster = Cluster(folder, MODULE, log_url or url, self.world)
+        self.cluster = (RemoteCluster if self.world.is_remote else Cluster)(
+            folder, MODULE, log_url or url, self.world
+        )
+        self.facts.lost_workers = self.cluster.lost_workers
         stack.callback(self.cluster.close)
         self.module = _imported(path)
         stack.callback(self.module.engine.dispose)
@@ -294,7 +297,7 @@ class _Stage:
         is_quiet = time.time() - self.news_at > QUIET_S and len(self.facts.began) == len(self.apps)
         if not is_quiet or not self.cluster.is_whole():
             return
-        self.extras = self.extras or Extras(self.cluster, self.module)  # now no kill harms them
+        self.extras = self.extras or Extras(self.cluster, self.module, self.world)  # now no kill harms them
         if self._compare("in the middle"):
             self.witness.write("release", "", 0)
             self.extras.release()

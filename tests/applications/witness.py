@@ -25,6 +25,7 @@ from oncekeeper import Found, GiveUp, Handle, InDoubt, current_task
 T = TypeVar("T")
 
 NODE_VARIABLE = "DRAWN_NODE"
+WORKER_VARIABLE = "DRAWN_WORKER"  # the name of a remote worker
 TABLES = """
     CREATE TABLE effects (job text, n int, token text, at float DEFAULT extract(epoch FROM clock_timestamp()));
     CREATE TABLE pairs (token float UNIQUE DEFERRABLE INITIALLY DEFERRED)"""
@@ -107,11 +108,11 @@ class Run:
     def __enter__(self) -> Run:
         task_id, self._node, pid = pulled.get(None) or (
             current_task().id_text,
-            os.environ[NODE_VARIABLE],
+            os.environ.get(WORKER_VARIABLE) or os.environ[NODE_VARIABLE],
             os.getpid(),
         )
         self._fence = 0 if pulled.get(None) else current_task().fence
-        self._write("start", by=self._by, id=task_id, pid=pid)
+        self._write("start", by=self._by, id=task_id, pid=pid, on=self._node)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:

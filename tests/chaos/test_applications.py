@@ -21,6 +21,8 @@ from tests.support.postgres import running_postgres
     [
         ("kills", range(80, 140), SIMPLEST),
         ("no-outbox", range(40), SIMPLEST),
+        pytest.param("remote", range(40), SIMPLEST, marks=pytest.mark.nightly),
+        pytest.param("remote-kills", range(80, 140), SIMPLEST, marks=pytest.mark.nightly),
     ],
 )
 def test_drawn_applications_have_the_effects_that_the_model_expects(
