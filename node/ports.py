@@ -92,6 +92,10 @@ class GroupPart(Protocol):
 
     def want(self, member: bool) -> None: ...
 
+    def serve_also(self, wanted: frozenset[str], left_out: frozenset[str]) -> None:
+        """Takes the tasks of the queues ``wanted``, too, except those ``left_out``. "*" stands for all queues."""
+        ...
+
     def skip(self, partition: int) -> bool:
         """Passes over tasks that the log deleted before they were run.
         Returns False if the partition does not wait for that."""

@@ -320,7 +320,8 @@ class Intake:
 
     def _is_for_others(self, piece: TaskSlice) -> bool:
         """Whether this node was told not to serve the queue of the piece."""
-        if self._forwarding.serves(piece.batch.queue) or self._partitions.queues:
+        # If partitions have queues of their own, that of the partition counts.
+        if self._forwarding.serves(self._partitions.queues.get(piece.partition, piece.batch.queue)):
             return False
         # If we forwarded a task that may have run, the next node could not see how old it is. So this node claims
         # it, and puts it in doubt. When the doubt is over, the ledger knows the task, and another node may run it.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from attrs import define, field
@@ -34,6 +34,11 @@ EVEN = 2
 at the same moment. Otherwise a partition could have no owner until the last node is upgraded."""
 
 
+def _all_of(served: Iterable[Collection[str]]) -> frozenset[str]:
+    """Joins sets of queues, of which an empty one means all. In the result, "*" means that."""
+    return frozenset(queue for some in served for queue in some or ("*",))
+
+
 @define(eq=False, slots=False)
 class Assignment:
     """Tells the coordinator which partitions it owns, each time that this may have changed."""
@@ -54,6 +59,11 @@ class Assignment:
         The ledger tells nobody of these changes, so call this at intervals."""
         if self._log.group is None and self._seen != (self._ledger.version, self._ledger.served_queues()):
             self.assign()
+        if self._log.group is not None and self._config.served_queues:
+            # Some node must read the queues that only remote workers serve. But only those: such a log moves no
+            # tasks, so a node that serves the queue itself would not get the ones that are read here.
+            wanted = _all_of(lease.queues for lease in self._ledger.leases.values())
+            self._log.group.serve_also(wanted, _all_of(self._ledger.served_queues().values()))
 
     def assign(self) -> None:
         """Call it when sessions, or the partitions that the log assigns, may have changed."""

@@ -94,6 +94,7 @@ class Group:
         self._settings = settings
         self._names = names
         self._serves = queues
+        self._also: tuple[frozenset[str], frozenset[str]] = frozenset(), frozenset()
         self._claim = claim
         self._ring = ring
         self._is_claimed = False
@@ -136,6 +137,11 @@ class Group:
             self._turn.notify()
         if not member:
             self.positions = {}
+
+    def serve_also(self, wanted: frozenset[str], left_out: frozenset[str]) -> None:
+        """Takes the tasks of the queues ``wanted``, too, except those ``left_out``. "*" stands for all queues."""
+        if self._also != (wanted, left_out):
+            self._also, self._topics_at = (wanted, left_out), 0.0
 
     @property
     def queues(self) -> Mapping[int, str]:
@@ -315,10 +321,14 @@ class Group:
             topic for topic in known if self._names.is_queue_topic(topic) and self._is_served(topic)
         )
         self._look_at_membership(self._consumer, is_needed=bool(topics))
-        if topics - self._subscribed:
-            self._subscribed |= topics
+        # A topic that the broker has not named this time stays.
+        topics = topics.union(filter(self._is_served, self._subscribed))
+        is_changed, self._subscribed = topics != self._subscribed, topics
+        if is_changed and not topics:
+            self._consumer.unsubscribe()
+        elif is_changed:
             self._consumer.subscribe(
-                sorted(self._subscribed),
+                sorted(topics),
                 on_assign=self._caught(self._on_assign),
                 on_revoke=self._caught(self._on_revoke),
                 on_lost=self._caught(self._on_revoke),
@@ -341,7 +351,9 @@ class Group:
             )
 
     def _is_served(self, topic: str) -> bool:
-        return not self._serves or self._names.queue(topic) in self._serves
+        queue, (wanted, left_out) = self._names.queue(topic), self._also
+        is_added = not wanted.isdisjoint((queue, "*")) and left_out.isdisjoint((queue, "*"))
+        return not self._serves or queue in self._serves or is_added
 
     def _caught(self, call: _Rebalance) -> _Rebalance:
         """Wraps a callback, and keeps the error that it raises. The client would not pass the error on properly."""
