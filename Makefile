@@ -111,7 +111,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 NIGHTLY ?= build/nightly
 ON_OLDEST_KAFKA := $(patsubst %,tests/kafka/test_kafka_%.py,contract delayed_contract group opening \
   rights rights_contract rights_delayed)
-nightly: $(STAMP) get-kafka get-oldest-kafka get-postgres ## three hours: many seeds, every planted bug, all faults, the long tests, fuzzing
+nightly: $(STAMP) get-haproxy get-kafka get-oldest-kafka get-postgres ## three hours: many seeds, every planted bug, all faults, the long tests, fuzzing
 	@mkdir -p $(NIGHTLY)
 	$(BIN)/oncekeeper simulate --seed $$(date +%Y%m%d)00000 --seeds 10000 --quiet
 	$(BIN)/oncekeeper simulate --nodes 5 --seeds 1000 --quiet
