@@ -65,7 +65,7 @@ class Hosts:
 
     def add(self, number: int) -> Path:
         self._make(number)
-        self._ip("switch", f"link add v{number} type veth peer name eth0 netns {self._space(number)}")
+        self._ip("switch", f"link add v{number} type veth peer name eth0 netns {self.space(number)}")
         self._ip("switch", f"link set v{number} master br0 up")
         for change in (f"addr add 10.0.0.{number}/24 dev eth0", "link set eth0 up", "link set lo up"):
             self._ip(number, change)
@@ -99,7 +99,7 @@ class Hosts:
             bind = 'mount --bind "$0" /etc/hosts && exec "$@"'
             command = ("unshare", "--mount", "sh", "-c", bind, str(self._names), *command)
         process = subprocess.Popen(
-            ["ip", "netns", "exec", self._space(number), *command],
+            ["ip", "netns", "exec", self.space(number), *command],
             cwd=self.folder(number),
             env=environment | {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"},
             stdout=subprocess.PIPE,
@@ -116,12 +116,12 @@ class Hosts:
         assert process.returncode == expect, f"{' '.join(command)}: {said}"
         return said
 
-    def _space(self, host: int | str) -> str:
+    def space(self, host: int | str) -> str:
         return f"oncekeeper-{os.getpid()}-{host}"
 
     def _make(self, host: int | str) -> None:
-        subprocess.run(["ip", "netns", "add", self._space(host)], check=True)
-        self._spaces.append(self._space(host))
+        subprocess.run(["ip", "netns", "add", self.space(host)], check=True)
+        self._spaces.append(self.space(host))
 
     def _ip(self, host: int | str, arguments: str) -> None:
-        subprocess.run(["ip", "-n", self._space(host), *arguments.split()], check=True)
+        subprocess.run(["ip", "-n", self.space(host), *arguments.split()], check=True)
