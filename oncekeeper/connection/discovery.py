@@ -76,7 +76,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """How a client reaches its cluster."""
 
     directory: Path | None  # None: the cluster was given by addresses
-    urls: tuple[str, ...]  # http://host:port, without a slash at the end
+    urls: tuple[str, ...]  # http://host:port or https://host[:port], without a slash at the end
     token: str
     ca: str = ""
     """The file with the authorities whose certificates are accepted, or the authorities themselves (CA_INLINE);
@@ -92,7 +92,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def addresses(self) -> list[str]:
-        """HOST:PORT of each node."""
+        """HOST:PORT of each node, or HOST for port 443."""
         return [url.partition("://")[2] for url in self.urls]
 
     def __str__(self) -> str:
@@ -233,13 +233,15 @@ def _by_addresses(text: str, token: str, ca: str) -> Cluster:
         url = part.strip().rstrip("/").removesuffix("/v1")  # the routes begin with /v1 already
         try:
             parts = urlsplit(url)
-            good = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port is not None
+            # A load balancer's address has no port. With http:// that would send the token in clear by mistake.
+            has_port = parts.port is not None or (parts.scheme == "https" and not url.endswith(":"))
+            good = parts.scheme in ("http", "https") and bool(parts.hostname) and has_port
             good = good and url == f"{parts.scheme}://{parts.netloc}" and "@" not in url
         except ValueError:
             good = False
         if not good:
             text, part = (re.sub(r"//[^/,]*@", "//…@", each) for each in (text, part))  # hides a password
-            raise NoCluster(f"cluster={text!r}: {part!r} must be http://HOST:PORT or https://HOST:PORT")
+            raise NoCluster(f"cluster={text!r}: {part!r} must be http://HOST:PORT or https://HOST[:PORT]")
         urls.append(url)
     if len({url.partition("://")[0] for url in urls}) > 1:
         raise NoCluster(f"cluster={text!r}: addresses must be all http:// or all https://")

@@ -25,7 +25,16 @@ def test_the_cluster_is_found_by_argument_then_environment_then_default(
     assert (found.urls, found.token, found.directory) == (("http://a:1", "http://b:2"), "t", None)
 
 
-@pytest.mark.parametrize("text", ["http://a", "http://a:x", "https://:1", "http://a:1,b:2", "http://a:99999"])
+def test_an_https_address_needs_no_port() -> None:
+    """It gets none, because some load balancers find no route for `Host: NAME:443`."""
+    found = find_cluster("https://tasks.example.com/, https://[::1]", {"ONCEKEEPER_TOKEN": "t"})
+    assert found.urls == ("https://tasks.example.com", "https://[::1]")
+    assert found.addresses == ["tasks.example.com", "[::1]"]
+
+
+@pytest.mark.parametrize(
+    "text", ["https://a:", "http://a", "http://a:x", "https://:1", "http://a:1,b:2", "http://a:99999"]
+)
 def test_an_address_that_is_none_is_named(text: str) -> None:
     with pytest.raises(NoCluster, match="must be http://HOST:PORT"):
         find_cluster(text, {"ONCEKEEPER_TOKEN": "t"})
