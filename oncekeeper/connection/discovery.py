@@ -35,6 +35,8 @@ DEV_LOCK = "dev.lock"  # `dev` holds it, also in the directory of a cluster that
 DEV_TERMINAL = "dev.terminal"  # has the path of the terminal in which `dev` runs
 SECRET_BYTES = 32
 _URL = re.compile(r"""[\s"']*[A-Za-z][\w+.-]+(?::[\w+.-]+)?://""")  # also jdbc:postgresql://, and in quotes
+_HTTP = re.compile(r"""["']?https?://""")
+_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\da-fA-F:]+\]):\d+(,[^@]*)?")
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -147,8 +149,12 @@ def find_cluster(
     name = (
         os.fspath(given) if given is not None else _variable(environ, CLUSTER_VARIABLE) or DIRECTORY_DEFAULT
     )
-    if name.startswith(("http://", "https://")):
-        found = _by_addresses(name, _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE))
+    if _HTTP.match(name):
+        token, ca = _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE)
+        _refuse_quotes(
+            {CLUSTER_VARIABLE if given is None else "cluster": name, TOKEN_VARIABLE: token, CA_VARIABLE: ca}
+        )
+        found = _by_addresses(name, token, ca)
         if (own := own_clusters.get(found.token)) is not None:
             return msgspec.structs.replace(found, cluster_id=own.cluster_id, own=own)
         return found
@@ -159,6 +165,8 @@ def find_cluster(
             "the cluster's data directory, or the addresses of its nodes. `oncekeeper cluster env --role submit` "
             "prints them. A program that has only your database needs neither: it submits with submit_in"
         )
+    if _HOST_AND_PORT.fullmatch(name) and not os.path.lexists(name):
+        raise NoCluster(f"cluster={name!r}: each address must begin with https://, or http:// without TLS")
     if given is None and name == DIRECTORY_DEFAULT and (above := directory_above()) is not None:
         # Only name it. It may be another project's cluster, in which this program's tasks would never run.
         raise NoCluster(
@@ -185,6 +193,15 @@ def directory_above() -> Path | None:
 def _variable(environ: Mapping[str, str], name: str) -> str:
     """Returns the value, stripped: one from a file or a Kubernetes secret often ends with a newline."""
     return environ.get(name, "").strip()
+
+
+def _refuse_quotes(values: Mapping[str, str]) -> None:
+    for name, value in values.items():
+        if value.startswith(('"', "'")):
+            raise NoCluster(
+                f"{name} begins with a quotation mark. Write it without quotes: `docker --env-file` and "
+                "`env $(cat FILE)` take them as part of the value"
+            )
 
 
 def tls_context(ca: str) -> ssl.SSLContext:

@@ -56,6 +56,21 @@ def test_the_url_of_a_database_is_refused_with_the_remedy_and_without_its_passwo
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.parametrize("quote", ["'", '"'])
+@pytest.mark.parametrize("name", ["ONCEKEEPER_CLUSTER", "ONCEKEEPER_TOKEN", "ONCEKEEPER_CA"])
+def test_a_variable_in_quotes_is_named_without_its_value(name: str, quote: str) -> None:
+    environ = {"ONCEKEEPER_CLUSTER": "https://a:1", "ONCEKEEPER_TOKEN": "hunter2", "ONCEKEEPER_CA": "ca.pem"}
+    with pytest.raises(NoCluster, match=f"^{name} begins with a quotation mark") as caught:
+        find_cluster(None, environ | {name: quote + environ[name] + quote})
+    assert environ[name] not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", ["tasks.example.com:8400", "10.0.0.1:1, 10.0.0.2:1", "[::1]:1"])
+def test_addresses_without_a_scheme_are_not_taken_for_a_missing_directory(text: str) -> None:
+    with pytest.raises(NoCluster, match="must begin with https://"):
+        find_cluster(None, {"ONCEKEEPER_CLUSTER": text})
+
+
 def test_addresses_need_a_token() -> None:
     with pytest.raises(NoCluster, match="must stand in ONCEKEEPER_TOKEN"):
         find_cluster("http://a:1", {})
