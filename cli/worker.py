@@ -10,6 +10,7 @@ from typer import Argument, Option
 
 from oncekeeper.cli.options import AppDirOption, seconds
 from oncekeeper.cli.output import BadUsage
+from oncekeeper.errors import NoCluster
 
 
 def worker(
@@ -84,6 +85,16 @@ def _by_addresses() -> dict[str, str]:
     are made from the data directory, so that the worker is the same there as anywhere."""
     from oncekeeper.connection import discovery as d
 
+    is_named = os.environ.get(d.CLUSTER_VARIABLE, "").strip()
+    if not (is_named or os.path.lexists(d.DIRECTORY_DEFAULT) or d.directory_above()):
+        if f"\ufeff{d.CLUSTER_VARIABLE}" in os.environ:
+            raise NoCluster(
+                f"a byte order mark stands before the name {d.CLUSTER_VARIABLE}: save its file as UTF-8 without one"
+            )
+        raise NoCluster(
+            f"{d.CLUSTER_VARIABLE} is not set. A worker needs it, {d.TOKEN_VARIABLE} and {d.CA_VARIABLE}; "
+            "`oncekeeper cluster env --role worker` prints them on a node's machine"
+        )
     cluster = d.find_cluster()
     token = cluster.token if cluster.directory is None else d.role_token(cluster.token, d.WORKER)
     # Handlers run in the application's directory, where a relative path would mean another file.

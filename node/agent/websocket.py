@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import msgspec
 from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus, WebSocketException
 
-from oncekeeper.connection.discovery import CA_VARIABLE, TOKEN_VARIABLE
+from oncekeeper.connection.discovery import CA_VARIABLE, CLUSTER_VARIABLE, TOKEN_VARIABLE
 from oncekeeper.node.agent.agent import NotWelcome
 from oncekeeper.node.links import PACKET_BYTES_MAX, LinkBroken
 from oncekeeper.worker.remote_messages import PATH
@@ -71,9 +71,18 @@ class Dialer:
             why = f"{url}: its certificate is not accepted ({error.verify_message}); check {CA_VARIABLE}"
             raise LinkBroken(why) if self._has_connected else NotWelcome(why) from None
         except (OSError, WebSocketException, EOFError) as error:
-            raise LinkBroken(f"{url}: {error or type(error).__name__}") from None
+            raise LinkBroken(f"{url}: {str(error) or type(error).__name__}{self._hint(error)}") from None
         self._has_connected = True
         return WebSocketLink(url, connection)
+
+    def _hint(self, error: Exception) -> str:
+        if self._has_connected:
+            return ""
+        if self._tls is None and isinstance(error, InvalidMessage | ConnectionResetError):
+            return f"; does it speak https://? Then name it so in {CLUSTER_VARIABLE}"
+        if isinstance(error, ssl.SSLError):
+            return "; does it speak http:// and not https://?"
+        return ""
 
     def _refusal(self, url: str, status: int, body: bytes) -> Exception:
         why = f"it answers with HTTP {status}"
