@@ -107,7 +107,7 @@ class Agent:
     def interrupt(self) -> None:
         """As ``stop``, but kills the tasks if the worker is stopping already."""
         if self._stop.is_set():
-            self.pools.kill_all()
+            self.pools.kill_all("the remote worker was interrupted while it stopped")
         self.stop()
 
     async def run(self) -> None:
@@ -139,9 +139,12 @@ class Agent:
         finally:
             starting.cancel()
             stopping.cancel()
-        _log.info("stopping: running tasks may finish for %g s", self._settings.drain_s)
+        _log.info(
+            "stopping: running tasks may finish for %g s; another Ctrl-C kills them", self._settings.drain_s
+        )
         await self.pools.stop(self._settings.drain_s)
         await self._leave()
+        _log.info("this worker has stopped")
 
     async def _load(self) -> None:
         """Starts the pools when a node has accepted the token. Their processes need a node, too
@@ -318,7 +321,7 @@ class Agent:
         self._fence()
 
     def _fence(self) -> None:
-        self.pools.kill_all()
+        self.pools.kill_all("the remote worker's lease ran out")
         self._deadline_ms = 0
         if self._fence_timer is not None:
             self._fence_timer.cancel()

@@ -40,6 +40,10 @@ class PoolSettings(msgspec.Struct, frozen=True):
     node: str = ""  # the node's name, which workers tell the application
     is_remote: bool = False  # whether the pools are those of a remote worker
 
+    @property
+    def why_stopped(self) -> str:
+        return "the remote worker stopped" if self.is_remote else "the node stopped"
+
     def __post_init__(self) -> None:
         for name, low, high in (
             ("cpu_workers", 0, 512),
@@ -116,12 +120,12 @@ def log_event(event: PoolEvent, *, stopping: bool) -> None:
             about |= {"task": line.task, "handler": line.handler, "attempt": line.attempt}
             _log.log(line.level, "%s", line.text, extra={"about": about})
         case WorkerStarted(pid, kind):
-            _log.info("worker %d started (%s)", pid, kind)
+            _log.info("worker process %d started (%s)", pid, kind)
         case WorkerEnded(pid, kind, why, in_doubt, _):
             level = logging.INFO if stopping and not in_doubt else logging.WARNING
-            _log.log(level, "worker %d ended (%s): %s; %d tasks in doubt", pid, kind, why, in_doubt)
+            _log.log(level, "worker process %d ended (%s): %s; tasks in doubt: %d", pid, kind, why, in_doubt)
         case WorkerFailed(kind, error, retry_s):
-            _log.error("a worker could not start (%s), again in %.1f s: %s", kind, retry_s, error)
+            _log.error("a worker process could not start (%s), again in %.1f s: %s", kind, retry_s, error)
         case RoomChanged(slots, lane):
             _log.debug("up to %d tasks can run at once now (%s)", slots, lane)
         case HandlerMoved(handler, True):

@@ -76,7 +76,6 @@ GUESS_US = 1_000  # assumed run time of a task whose handler has not run here ye
 GATHER_US_MAX = 10_000  # how long the reports of isolated tasks may wait for more
 REFUSED_MAX = 100
 CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
-STOPPED = "the node stopped"
 LEASE_OVER = "the node's lease ran out"
 CHANGED = "the application was changed"
 
@@ -165,19 +164,21 @@ class WorkerPools:
         """Lets workers finish their tasks, and kills them after ``grace_s``.
         When it returns, all work is reported."""
         self._stopping = True
-        self.return_waiting(STOPPED)
-        await asyncio.gather(self._supervisor.stop(grace_s), self.pulled.stop(grace_s, STOPPED))
+        self.return_waiting(self._settings.why_stopped)
+        await asyncio.gather(
+            self._supervisor.stop(grace_s), self.pulled.stop(grace_s, self._settings.why_stopped)
+        )
         await asyncio.sleep(0)  # so that the reports of ``return_waiting`` are delivered
 
-    def kill_all(self) -> None:
-        """Kills all workers at once, because the lease has ended.
+    def kill_all(self, why: str = LEASE_OVER) -> None:
+        """Kills all workers at once, usually because the lease has ended.
         Their running tasks are reported when the processes are gone."""
         # Kill first, and then clear the lease. With a cleared lease the reapers do not kill, so the workers would
         # run on if this process were paused between the two steps.
-        self._supervisor.kill(LEASE_OVER, "fenced")
+        self._supervisor.kill(why, "fenced")
         self.set_lease(0)
-        self.return_waiting(LEASE_OVER)
-        self.pulled.lose_all(LEASE_OVER)
+        self.return_waiting(why)
+        self.pulled.lose_all(why)
 
     def set_lease(self, until_ns: int) -> None:
         """Lets tasks start and run until ``until_ns`` (CLOCK_BOOTTIME). At that time the reapers kill their
@@ -205,7 +206,7 @@ class WorkerPools:
         if info is None:
             self._return(work, Ended.INVALID, f"handler={work.handler!r} is unknown to {self._app_ref}")
         elif self._stopping:
-            self._return(work, Ended.NOT_STARTED, STOPPED)
+            self._return(work, Ended.NOT_STARTED, self._settings.why_stopped)
         else:
             # Nobody can cancel a check, so one that hangs would keep its task in doubt for ever.
             if not work.ttr_ms and (ttr_ms := info.ttr_ms or (CHECK_MS if work.mode is Mode.CHECK else 0)):

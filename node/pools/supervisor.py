@@ -218,7 +218,7 @@ class WorkerSupervisor:
             if slot.process is not None and slot.greeted:
                 slot.process.send(Stop())
             elif slot.process is not None:
-                slot.process.kill("the node stopped")
+                slot.process.kill(self._settings.why_stopped)
         deadline = self._loop.time() + grace_s
         busy_at = dict.fromkeys(self.all, self._loop.time())
         while alive := [(slot, slot.process) for slot in self.all if slot.process is not None]:
@@ -228,7 +228,7 @@ class WorkerSupervisor:
                     busy_at[slot] = now
                 # ``grace_s`` is meant for running tasks. A process that hangs without a task gets only EXIT_S.
                 if now >= min(deadline, busy_at[slot] + EXIT_S):
-                    process.kill("the node stopped")
+                    process.kill(self._settings.why_stopped)
             await asyncio.sleep(0.01)
         self.watchdog.stop()
         if self._shrinking is not None:

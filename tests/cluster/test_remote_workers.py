@@ -1,5 +1,6 @@
 """Remote workers on real nodes that have no application: they come, go, and outlive nodes."""
 
+import re
 import signal
 
 import pytest
@@ -90,6 +91,28 @@ def test_sigterm_lets_running_tasks_finish_and_leaves_the_others_to_the_next_wor
         == [300, 301, 302]
     )
     assert stories(cluster, [*running, waiting]) == [(["done"], False)] * 3
+
+
+def test_tasks_that_a_stopping_worker_kills_blame_no_node_and_take_effect_once(cluster):
+    workers, numbers = cluster.workers, [350, 351]
+    workers.start("hurried", "--threads", "1", "--drain", "0.1s")
+    handles = cluster.start_gated([350])
+    workers.start("interrupted", "--threads", "1")
+    handles += cluster.start_gated([351])
+    workers.signal("interrupted", signal.SIGINT)
+    eventually("it stops", lambda: "another Ctrl-C kills them" in workers.log_text("interrupted"))
+    workers.signal("interrupted", signal.SIGINT)
+    assert workers.ended("interrupted") == 0
+    assert workers.stop("hurried") == [0]
+    for name, why in (("hurried", "stopped"), ("interrupted", "was interrupted while it stopped")):
+        text = workers.log_text(name)
+        assert re.search(rf"worker process \d+ ended .*: the remote worker {why}; tasks in doubt: 1", text)
+        assert "this worker has stopped" in text
+
+    cluster.open(numbers)
+    workers.start("next")
+    assert [handle.result(timeout=60) for handle in handles] == [700, 702]
+    assert cluster.noted("effects", numbers) == numbers
 
 
 def test_the_tasks_of_a_killed_and_of_a_paused_worker_are_checked_and_take_effect_once(cluster):
