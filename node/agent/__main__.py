@@ -26,9 +26,9 @@ from oncekeeper.connection.discovery import find_cluster, tls_context
 from oncekeeper.errors import NoCluster
 from oncekeeper.host.systems import BOOT_CLOCK, try_lock
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
+from oncekeeper.node.agent.dialer import Dialer
 from oncekeeper.node.agent.first_process import leave_process_1
 from oncekeeper.node.agent.options import WorkerOptions
-from oncekeeper.node.agent.websocket import Dialer
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.telemetry.logs import set_up_logging

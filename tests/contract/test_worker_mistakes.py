@@ -7,7 +7,7 @@ import pytest
 
 from oncekeeper import NoCluster
 from oncekeeper.cli.worker import _by_addresses
-from oncekeeper.node.agent.websocket import Dialer
+from oncekeeper.node.agent.dialer import Dialer
 from oncekeeper.node.links import LinkBroken
 
 

@@ -25,7 +25,7 @@ from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.connection.discovery import find_cluster, tls_context
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.agent.agent import Agent, AgentSettings
-from oncekeeper.node.agent.websocket import Dialer
+from oncekeeper.node.agent.dialer import Dialer
 from oncekeeper.node.cluster.spawning import die_with
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings
 from oncekeeper.node.pools.pools import WorkerPools
