@@ -60,12 +60,11 @@ def remote_worker(directory: Path, app: str) -> Iterator[Run]:
             handle = cluster.client.submit(handler, {"deed": deed}, queue="other")
 
             def outcome() -> str | None:
+                # The history gets the last attempt a moment after the ledger has the task's state.
                 info = handle.info()
-                return (
-                    ENDS.get((info.state, len(info.attempts)))
-                    if all(each.ending for each in info.attempts)
-                    else None
-                )
+                endings = [each.ending for each in info.attempts if each.ending != "released"]
+                is_whole = bool(endings) and endings[-1] != "retry"
+                return ENDS.get((info.state, len(endings))) if is_whole else None
 
             found = eventually(f"{deed} has ended", outcome)
             assert "tasks in doubt" not in cluster.handlers_log(), "the worker died"
