@@ -41,7 +41,7 @@ def test_every_figure_has_its_samples_and_every_task_took_effect_once(tmp_path):
 def test_remote_workers_and_stand_ins_are_measured_and_run_each_task_once(tmp_path):
     small = ("--quick", "--tasks", "2000", "--stand-ins", "3", "--dir", str(tmp_path))
     found = oncekeeper(tmp_path, "bench", "--only", "workers", *small)
-    start, memory, *rows, latency = (row["samples"] for row in found["rows"])
+    latency, start, memory, *rows = (row["samples"] for row in found["rows"])
     assert len(start["s"]) == 1
     assert 0 < memory["pss_mb"] < memory["rss_mb"]
     assert 0 < memory["alone_mb"] < memory["rss_mb"]

@@ -42,6 +42,9 @@ TURN_S = 1.0
 
 
 def remote_workers(plan: BenchPlan, cluster: ClusterDirectory) -> Iterator[BenchRow]:
+    if plan.workers:  # first, while nothing has kept the machine busy
+        with _running(plan, cluster, NODES_APP) as (nodes, workers):
+            yield _latency(plan, nodes, workers)
     with _running(plan, cluster, "") as (nodes, workers):
         alone = resting_percent(plan, nodes)
         if plan.workers:
@@ -49,9 +52,6 @@ def remote_workers(plan: BenchPlan, cluster: ClusterDirectory) -> Iterator[Bench
             yield from _many_workers(plan, nodes, workers, alone)
         if plan.stand_ins:
             yield from _stand_ins(plan, nodes, alone)
-    if plan.workers:
-        with _running(plan, cluster, NODES_APP) as (nodes, workers):
-            yield _latency(plan, nodes, workers)
 
 
 @contextmanager
