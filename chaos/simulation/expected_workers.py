@@ -1,6 +1,6 @@
 """Follows which handlers truly run, and compares that with the leases of remote workers (invariants 4, 5 and 9).
 
-- No task starts, and its check is not asked, while an earlier attempt still runs. This holds on nodes, too.
+- No task starts while an earlier attempt still runs, and no check asks about one that does. This holds on nodes, too.
 - A task that was claimed for a lease starts only on that worker, and only once under each fence.
 - A lease ends only when its worker runs nothing under it. It lapses only after its end by the worker's clock.
 - While a lease lives, only an attempt whose process has died is in doubt. So no node's death can cause a doubt.
@@ -43,8 +43,11 @@ class ExpectedWorkers:
         self._started.add((task_id, fence))
         self._running[task_id] = host, fence, holder
 
-    def checked(self, task_id: TaskId) -> None:
-        self._must_not_run(task_id, "is checked")
+    def checked(self, task_id: TaskId, fence: int) -> None:
+        """Two nodes may ask about one doubt, and the second may come after the next attempt has begun. That does no
+        harm, because its ruling names the lost claim."""
+        if task_id in self._running and self._running[task_id][1] <= fence:
+            self._must_not_run(task_id, "is checked")
 
     def _must_not_run(self, task_id: TaskId, what: str) -> None:
         if task_id in self._running:

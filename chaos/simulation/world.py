@@ -300,9 +300,9 @@ class World:
         self.judge.effect(node, work, task_id, pid)
         self.happened("effect" if node in self.clocks else "remote effect", node, work)
 
-    def check(self, task_id: TaskId) -> Ended:
+    def check(self, task_id: TaskId, fence: int) -> Ended:
         """A sound check: it looks at the task's effects. Sometimes it cannot tell."""
-        self.judge.expected_workers.checked(task_id)
+        self.judge.expected_workers.checked(task_id, fence)
         if self.random.random() < 0.05:
             return Ended.UNSURE
         return Ended.TRUE if self.effects[task_id] else Ended.FALSE

@@ -269,7 +269,7 @@ class SimulatedWorker(MachineProcess):
             return
         states[position] = State.STARTED
         yield 0.002
-        ended = self.machine.world.check(next(iter(work.ids.part(position, 1))))
+        ended = self.machine.world.check(next(iter(work.ids.part(position, 1))), work.fence)
         states[position] = State.FINISHED
         yield 0.001
         self._report(job, position, ended, 1000)
