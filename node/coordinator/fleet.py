@@ -123,7 +123,9 @@ class Fleet:
             self._use(key, load.parts.get(key, 0) - before.get(key, 0))
 
     def load(self) -> NodeLoad:
-        return NodeLoad(dict(self._own), frozenset(self._hungry))
+        """Counts in whole slots. Otherwise each short task would cost the other nodes two messages."""
+        slots = ((key, (parts + SLOT // 2) // SLOT) for key, parts in self._own.items())
+        return NodeLoad({key: SLOT * count for key, count in slots if count}, frozenset(self._hungry))
 
     def count(self, seat: Seat, queue: str, count: int) -> None:
         """This node has claimed so many tasks for the seat's worker. ``count`` is negative if they have left it."""

@@ -103,6 +103,14 @@ def test_short_tasks_are_claimed_ahead_but_never_for_slots_that_long_ones_have()
     assert [SLOT // parts_of(run_us, is_short=True) for run_us in (1, 50_000)] == [40, 1]
 
 
+def test_a_few_short_tasks_are_no_news_for_the_other_nodes():
+    fleet = fleet_of(worker(1, 8))
+    fill(fleet, tasks(19), parts=1)
+    assert fleet.load() == NodeLoad()
+    fill(fleet, tasks(1), parts=1)
+    assert fleet.load() == NodeLoad({(1, "io", False): SLOT})
+
+
 def test_long_tasks_leave_the_slots_that_another_queue_of_the_worker_has_reserved():
     fleet = fleet_of(worker(1, 8), worker(2, 8, ["mail"]))
     assert fill(fleet, tasks(), reserved={"urgent": 3, "mail": 1}) == {1: 5, 2: 8}
