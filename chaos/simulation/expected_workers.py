@@ -1,6 +1,7 @@
 """Follows which handlers truly run, and compares that with the leases of remote workers (invariants 4, 5 and 9).
 
-- No task starts while an earlier attempt still runs, and no check asks about one that does. This holds on nodes, too.
+- No task starts while an earlier attempt still runs, and no check asks about one that does. This holds on nodes,
+  too.
 - A task that was claimed for a lease starts only on that worker, and only once under each fence.
 - A lease ends only when its worker runs nothing under it. It lapses only after its end by the worker's clock.
 - While a lease lives, only an attempt whose process has died is in doubt. So no node's death can cause a doubt.

@@ -289,9 +289,7 @@ class Agent:
                 self._held.forget_settled(message.index, message.open)
                 self._open_claims = len(message.open)
                 self._tell_uncollected(message)
-                self.pools.forget_doubts(
-                    set
-                )  # only this process reads the journals, and it has their reports
+                self.pools.forget_doubts(set)  # nobody will read the journals: we have their reports
                 for task_id in message.stopped:
                     self.pools.stop_task(task_id)
             case r.TurnedAway(why, is_final):

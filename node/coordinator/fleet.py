@@ -47,6 +47,8 @@ class _Group(msgspec.Struct, eq=False):
     size: int = 0
     open: dict[str, OrderedDict[int, RemoteWorker]] = {}
     """For each lane: the workers whose slots are not all taken by long tasks. The first one is next."""
+    near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
+    """The leases of those that are connected to this node."""
 
     def serves(self, queue: str) -> bool:
         return not self.queues or queue in self.queues
@@ -75,9 +77,8 @@ class Fleet:
         self._was_hungry: set[tuple[str, str]] = set()
         self._seated: defaultdict[str, set[int]] = defaultdict(set)  # in this look, by lane
         self._rests_until_ms: dict[int, int] = {}
-        self._refused: RunMap[frozenset[str]] = (
-            RunMap()
-        )  # tasks, and the handlers' types that they do not fit
+        self._refused: RunMap[frozenset[str]] = RunMap()
+        """Tasks, and the handlers' types that they do not fit."""
         self._now_ms = 0
 
     # --- workers and other nodes --------------------------------------------------------------------------------
@@ -88,6 +89,7 @@ class Fleet:
         if (former := self.workers.pop(lease, None)) is not None:
             group = self._groups[former.queues, former.code]
             group.size -= 1
+            group.near.pop(lease, None)
             for workers in group.open.values():
                 workers.pop(lease, None)
             if not group.size:
@@ -96,9 +98,10 @@ class Fleet:
             self._rests_until_ms.pop(lease, None)
         else:
             self.workers[lease] = worker
-            self._groups.setdefault(
-                (worker.queues, worker.code), _Group(worker.queues, worker.takes)
-            ).size += 1
+            group = self._groups.setdefault((worker.queues, worker.code), _Group(worker.queues, worker.takes))
+            group.size += 1
+            if worker.is_near:
+                group.near[lease] = None
             for lane in worker.rooms:
                 self._list(worker, lane)
         if len(self._groups) < len(before):
@@ -193,6 +196,8 @@ class Fleet:
                 continue
             rivals = self._rivals(group, lane)
             kept = sum(slots for other, slots in reserved.items() if other != queue and group.serves(other))
+            if parts < SLOT:
+                self._prefer_near(group, lane)
             for _ in range(len(workers)):
                 # Workers take turns. One without room goes to the end, too, or each call would look at it again.
                 lease, worker = next(iter(workers.items()))
@@ -206,6 +211,17 @@ class Fleet:
                     spread = max(-(-count // len(workers)), SLOT // parts)
                     return Seat(lease, worker.name, lane, parts), min(room, count, spread)
         return None
+
+    def _prefer_near(self, group: _Group, lane: str) -> None:
+        """Lets a worker of this node be next if it has nothing to do. For a short task, the way through another
+        node would take longer than the task."""
+        if group.near:
+            lease = next(iter(group.near))
+            group.near.move_to_end(lease)
+            if lease in group.open[lane] and not (
+                self._used[lease, lane, False] or self._used[lease, lane, True]
+            ):
+                group.open[lane].move_to_end(lease, last=False)
 
     def _rivals(self, group: _Group, lane: str) -> list[str]:
         """Returns this node, and the others that are hungry for the group's workers."""

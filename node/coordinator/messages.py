@@ -98,6 +98,7 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     code: bytes
     takes: Mapping[str, str]  # ``HandlerInfo.takes`` of each of its handlers
     rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more
+    is_near: bool = False  # whether this node is its gateway
 
 
 class WorkerReached(msgspec.Struct, frozen=True):

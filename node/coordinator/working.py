@@ -125,9 +125,8 @@ class Working:
         ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
         claimed_ms = running.claimed_ms
         if running.piece.seat is not None and report.started_ms:
-            claimed_ms = min(
-                claimed_ms, report.started_ms
-            )  # an adopted task began before this node knew of it
+            # An adopted task began before this node knew of it.
+            claimed_ms = min(claimed_ms, report.started_ms)
         return [
             (
                 Closing(

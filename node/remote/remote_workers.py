@@ -122,9 +122,8 @@ class RemoteWorkers:
         route, lease = self.routes.known.get(number), self._ledger.leases.get(number)
         worker = None
         if route is not None and lease is not None and (takes := self._catalog.takes(lease.code)) is not None:
-            worker = m.RemoteWorker(
-                number, lease.node, frozenset(lease.queues), lease.code, takes, route.rooms
-            )
+            queues, is_near = frozenset(lease.queues), route.gateway == self._config.node_id
+            worker = m.RemoteWorker(number, lease.node, queues, lease.code, takes, route.rooms, is_near)
         if worker != self.workers.get(number):
             if worker is None:
                 del self.workers[number]

@@ -4,6 +4,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
@@ -109,6 +110,12 @@ def test_a_few_short_tasks_are_no_news_for_the_other_nodes():
     assert fleet.load() == NodeLoad()
     fill(fleet, tasks(1), parts=1)
     assert fleet.load() == NodeLoad({(1, "io", False): SLOT})
+
+
+def test_a_short_task_goes_to_a_worker_of_this_node_unless_that_has_work():
+    fleet = fleet_of(worker(1, 8), worker(2, 8), replace(worker(3, 8), is_near=True))
+    assert [fleet.seat(tasks(1), "io", 1, {})[0].lease for _ in range(3)] == [3, 3, 3]
+    assert [fill(fleet, tasks(1), parts=1) for _ in range(3)] == [{3: 1}, {1: 1}, {2: 1}]
 
 
 def test_long_tasks_leave_the_slots_that_another_queue_of_the_worker_has_reserved():
