@@ -157,7 +157,7 @@ def _stand_ins(plan: BenchPlan, nodes: BenchNodes, alone: Mapping[str, float]) -
 
 
 def _latency(plan: BenchPlan, nodes: BenchNodes, workers: WorkerProcesses) -> BenchRow:
-    """Each node is the gateway of one worker. So of three nodes' tasks, two in three pass another node."""
+    """Each node is the gateway of one worker, so a task passes another node only if that worker has work."""
     for node in nodes.names:
         workers.start(f"at-{node}", *OPTIONS, nodes=[node])
     workers.wait_connected()
