@@ -664,6 +664,8 @@ class Client(TaskQueries, OwnedWrites):
                 secure = any(url.startswith("https") for url in self.cluster.urls)
                 tls = tls_context(self.cluster.ca) if secure else None
                 self._http = ApiClient(self.cluster.addresses, self.cluster.token, tls, str(self.cluster))
+                # A failed submit would cost a handler of a remote worker a retry.
+                self._http.is_balanced = self.cluster.own is not None and len(self.cluster.urls) == 1
             return self._http
 
 

@@ -16,6 +16,7 @@ import os
 import re
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
@@ -28,6 +29,8 @@ from oncekeeper.host.systems import is_readable
 IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
 """If a node takes longer to accept a connection, the others are asked first. Its machine may be gone."""
+BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
+"""A load balancer may choose a dead node many times in a row, until its own checks notice."""
 
 _FIRST_BYTES = 16 * 1024
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
@@ -70,6 +73,8 @@ class ApiClient:
         TLS. ``name``: of the cluster, for errors."""
         self.addresses = list(addresses)
         self.float_hook: Callable[[str], Any] | None = None  # reads the numbers in answers, as in msgspec
+        self.is_balanced = False
+        """Whether the only address may be a load balancer's. Then a request that fails at once is tried again."""
         self._first = 0  # the node that answered last
         self._token = token
         self._tls = tls
@@ -100,7 +105,14 @@ class ApiClient:
         first, count = self._first, len(self.addresses)
         at_first_s = min(connect_s, SILENT_S) if count > 1 else connect_s
         turns = deque(((first + turn) % count, at_first_s) for turn in range(count))
-        while turns:
+        spare_tries = BALANCED_TRIES - 1 if self.is_balanced else 0
+        fails_at_once = False
+        while turns or (fails_at_once and spare_tries):
+            if not turns:
+                time.sleep(BALANCED_PAUSE_S)
+                spare_tries, refusals = spare_tries - 1, 0
+                failures.clear()
+                turns.append((first, connect_s))
             number, wait_s = turns.popleft()
             node = self.addresses[number]
             try:
@@ -111,18 +123,21 @@ class ApiClient:
                 if wait_s < connect_s and not error.was_sent and isinstance(error.cause, TimeoutError):
                     turns.append((number, connect_s))
                     continue
+                fails_at_once = not error.was_sent and not isinstance(error.cause, TimeoutError)
                 maybe |= error.was_sent
                 if error.was_sent:
                     on_lost(node)
                 refusals += isinstance(error.cause, ConnectionRefusedError)
                 failures.append(f"{node}: {error}{self._hint(error.cause)}")
                 continue
+            fails_at_once = False
             try:
                 answer = reply.document(self.float_hook)
             except ValueError as error:
                 if reply.status < 500:
                     raise Refused(f"{node} {error}", reply.status) from error
                 answer = {"error": str(error)}  # of a proxy, for example
+                fails_at_once = reply.status in (502, 503)
             if reply.status < 400:
                 self._first = number
                 return answer

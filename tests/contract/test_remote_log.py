@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from oncekeeper import App, Client, InvalidTask, KeyConflict, Refused, SubmitFailed, UnknownSubmit
-from oncekeeper.connection import discovery
+from oncekeeper.connection import api_client, discovery
 from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.errors import LogUnusable
@@ -188,7 +188,10 @@ def _writes(log: Any) -> list[Callable[[], object]]:
 
 
 @pytest.mark.parametrize("instead", [None, (503, b"upstream reset"), (502, b"<html>"), (504, {})])
-def test_a_lost_answer_is_unknown_whatever_the_next_node_says(served: LogNode, instead: Answer) -> None:
+def test_a_lost_answer_is_unknown_whatever_the_next_node_says(
+    served: LogNode, instead: Answer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api_client, "BALANCED_TRIES", 2)
     losing = served.proxy(lambda pass_on: pass_on() and instead)
     refusing = served.proxy(lambda _: (429, b"too many requests"))
     client = served.client(losing)
@@ -211,6 +214,16 @@ def test_another_node_confirms_a_mark_whose_answer_was_lost(served: LogNode) -> 
     assert served.bodies().count(b"{}") == 1
     with pytest.raises(KeyConflict):
         served.client(losing, served.address).submit("shop.charge", {"other": 1}, key="a")
+
+
+@pytest.mark.parametrize("path", ["/v1/ids", "/v1/log"])
+def test_a_submit_gets_through_a_balancer_that_chooses_a_dead_node_ten_times(
+    served: LogNode, path: str
+) -> None:
+    dead = iter([(503, b"<html>no server</html>")] * 10)
+    balancer = served.proxy(lambda pass_on: next(dead, None) or pass_on(), path)
+    served.client(balancer).submit("shop.charge", {})
+    assert (served.bodies(), list(dead)) == ([b"{}"], [])
 
 
 @pytest.mark.parametrize("is_balanced", [False, True])

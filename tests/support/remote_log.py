@@ -49,7 +49,7 @@ class LogNode(FakeNode):
         )
         return self._stack.enter_context(Client(cluster))
 
-    def proxy(self, change: Callable[[Callable[[], Answer]], Answer]) -> str:
+    def proxy(self, change: Callable[[Callable[[], Answer]], Answer], path: str = "/v1/log") -> str:
         """Starts a proxy, and returns its address. ``change`` gets a function that passes a call of the log on to
         this node, and returns the answer for the client; None closes the connection."""
         nodes = ApiClient([self.address], TOKEN)
@@ -60,7 +60,7 @@ class LogNode(FakeNode):
                     self.address, asked.method, asked.path, asked.body, timeout_s=60, connect_s=60
                 )
 
-            return change(pass_on) if asked.path == "/v1/log" else pass_on()
+            return change(pass_on) if asked.path == path else pass_on()
 
         server = start_server(answer)
         for end in (nodes.close, server.server_close, server.shutdown):
