@@ -186,7 +186,8 @@ class AimedAtEvidence(Strikes):
         first = world.judge.last_id + 1
         world.restored_ms, world.lost_ids = now_ms, range(first, first + 5000)
         for task_id, submitted in world.judge.history.submitted.items():
-            waits = submitted.acknowledged and task_id not in world.judge.lives
+            # Two restores may overlap, and the first has let some tasks take effect already.
+            waits = submitted.acknowledged and task_id not in world.judge.lives and not world.effects[task_id]
             is_due = world.judge.expected_starts.latest_ms(task_id) < now_ms
             # Leave out tasks that were submitted just before. Here the nodes' clocks differ by milliseconds, but
             # real nodes that share a directory have the same clock.
