@@ -176,7 +176,13 @@ def test_a_database_put_back_from_a_backup_runs_nothing_twice_and_the_loss_is_to
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
         cluster.start()
         cluster.wait_up()
-        the_log_goes_back_and_the_nodes_do_not(cluster, server.copy, server.put_back)
+
+        def copy() -> None:
+            # This restarts the server. The node counts lost tasks by what it has heard while it listened.
+            server.copy()
+            eventually("the node listens again", lambda: "can be reached again" in cluster.log_text("n1"))
+
+        the_log_goes_back_and_the_nodes_do_not(cluster, copy, server.put_back)
         eventually("the node tells of it", lambda: lost_tasks(cluster.notes()["n1"]) >= 50)
 
 
