@@ -33,6 +33,10 @@ _log = logging.getLogger("oncekeeper.worker")
 
 ANSWER_S: Final = 5.0
 """How long a node may take to accept a worker that has no lease."""
+ANSWERS_A_LEASE: Final = 5
+"""A worker that has a lease waits for so many nodes in its time, one after the other."""
+SILENT_PINGS: Final = 2.5
+"""How long a gateway may be silent: until the next ping, and then long enough to answer it."""
 TRIES: Final = 6
 """How many connections a worker begins while it waits for the first of them."""
 PAUSE_S, PAUSE_S_MAX = 0.05, 2.0
@@ -199,7 +203,8 @@ class Agent:
     def _answer_s(self) -> float:
         """How long to wait for a node. Within one lease there must be time to notice one that is silent, and to
         try others."""
-        return self._lease_ms / 5000 if self._clock_ms() < self._deadline_ms else ANSWER_S
+        has_lease = self._clock_ms() < self._deadline_ms
+        return self._lease_ms / (1000 * ANSWERS_A_LEASE) if has_lease else ANSWER_S
 
     def _tell(self, trouble: str) -> None:
         if trouble != self._trouble and not self._is_leaving:
@@ -226,8 +231,7 @@ class Agent:
                         else:
                             self._take(message)
                         if isinstance(message, r.Welcome | r.LeaseRenewed) and not patience.expired():
-                            # The next ping, and the time in which the gateway should have answered it.
-                            wait_s = 2.5 * self._lease_ms / r.PINGS / 1000
+                            wait_s = SILENT_PINGS * self._lease_ms / r.PINGS / 1000
                             patience.reschedule(asyncio.get_running_loop().time() + wait_s)
             except TimeoutError:
                 channel.abort()
@@ -337,7 +341,8 @@ class Agent:
         self._held, self.lease, self._open_claims, self._has_lapsed = HeldWorks(), 0, 0, False
         self._incarnation += 1
         if self._is_leaving and self._former is None:
-            await asyncio.Event().wait()  # ``run`` ends now
+            # Do not connect again, which would take a new lease. ``run`` cancels this wait.
+            await asyncio.Event().wait()
 
     # --- work ---------------------------------------------------------------------------------------------------
 
