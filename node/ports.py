@@ -20,7 +20,7 @@ from oncekeeper.node.cluster.bundles import BundleStore
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.cluster.roster import Roster
 from oncekeeper.node.history.model import Attempt, Finished, RecordedEvent, TaskOutput
-from oncekeeper.node.links import Link, LinkBroken
+from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import PoolEvent
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.pools.pools import WorkerPools
@@ -325,10 +325,6 @@ class RestoreNotePart(Protocol):
         ...
 
 
-async def no_relay(node: str) -> Link:
-    raise LinkBroken(f"there is no way to node {node}")
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
     config: NodeConfig
@@ -362,7 +358,7 @@ class Parts:
     """Records what this node proposes and what the ledger answers, for the checkers of chaos/."""
     ask_peer: Callable[..., Awaitable[Any]]
     close_peers: Callable[[], Awaitable[None]]
-    connect_peer: Callable[[str], Awaitable[Link]] = no_relay
+    connect_peer: Callable[[str], Awaitable[Link]]
     """Connects to the gateway of another node (node/remote/routes.py). Raises LinkBroken."""
     counts: NodeCounts = field(default_factory=NodeCounts)
     shipping: ShippingPart | None = None
