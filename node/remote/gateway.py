@@ -70,8 +70,8 @@ class Gateway:
         self.keeper = LeaseKeeper(ledger, propose, recovered_until, self._renewed, round_ms)
         self._workers: dict[int, _Worker] = {}
         self._nodes: dict[str, Callable[[relay.FromGateway], None]] = {}
-        self._channels: set[LinkChannel[r.FromWorker]] = set()
-        self._relays: set[LinkChannel[relay.ToGateway]] = set()
+        self._channels: dict[LinkChannel[r.FromWorker], None] = {}  # ordered, so that simulations repeat
+        self._relays: dict[LinkChannel[relay.ToGateway], None] = {}  # ordered, so that simulations repeat
         self._is_closed = False
 
     def close(self) -> None:
@@ -90,7 +90,7 @@ class Gateway:
         """Returns when the connection has ended. ``allowed``: the queues of the worker's token; empty: all.
         ``is_allowed``: whether the token is still valid."""
         async with LinkChannel(link, _from_worker) as channel:
-            self._channels.add(channel)
+            self._channels[channel] = None
             try:
                 await self._serve(channel, allowed, is_allowed)
             except Unwelcome as error:
@@ -100,7 +100,7 @@ class Gateway:
             except (LinkBroken, TimeoutError):
                 channel.abort()
             finally:
-                self._channels.discard(channel)
+                del self._channels[channel]
 
     async def _serve(
         self, channel: LinkChannel[r.FromWorker], allowed: frozenset[str], is_allowed: Callable[[], bool]
@@ -235,7 +235,7 @@ class Gateway:
     async def serve_node(self, link: Link) -> None:
         """Returns when the connection has ended."""
         async with LinkChannel(link, _from_node) as channel:
-            self._relays.add(channel)
+            self._relays[channel] = None
             node, send = "", channel.send
             try:
                 with suppress(LinkBroken):
@@ -250,7 +250,7 @@ class Gateway:
                         else:
                             self.pass_on(node, message)
             finally:
-                self._relays.discard(channel)
+                del self._relays[channel]
                 if self._nodes.get(node) is send:
                     del self._nodes[node]
                     self._on_load(node, None)

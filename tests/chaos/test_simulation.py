@@ -119,7 +119,7 @@ RUNS = {
             for told in ("known key", "new or known key", "KeyConflict", "UnknownAppend")
         },
     ),
-    "members change": (RunOptions(members=True), 9, {"a vote was given", "a vote was taken"}),
+    "members change": (RunOptions(members=True), 10, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
