@@ -5,6 +5,9 @@ back, ``finish`` compares the answer with this text. So the answer must belong t
 token to this sign-in (``nonce``), and a stolen code is useless without the verifier of PKCE.
 
 The provider's groups decide what a person may do. Somebody who is in none of the named groups may not come in.
+
+A sign-in may take ten minutes at most. The ID token must be unexpired, meant for this client, and signed with the
+provider's private key.
 """
 
 from __future__ import annotations

@@ -6,4 +6,12 @@ only after it has started.
 
 Runs with ``--long-lives`` have no random faults, which could hold up a position for longer than the ledger
 remembers. ``--fault "a queue stays paused"`` extends these runs to executed keyed tasks.
+
+In these runs the ledger forgets dead and cancelled tasks after 1.5 s instead of 35 days, and some queues are paused
+for longer than that. No task may run again for that reason.
+
+Three of 17 seeds have remote workers, and ``--workers`` gives each run up to 1,000. They run the real agent and
+pools on machines with clocks of their own, and connect to any node. In most of these runs the nodes only
+coordinate. The faults whose names begin with ``remote:`` strike workers and their connections. A run ends only when
+workers and nodes have forgotten all settled tasks.
 """

@@ -3,6 +3,9 @@
 The deployment with the highest number counts (node/cluster/bundles.py). A node hears of it from the node that a
 person asked. If it was down then, it learns it by asking the others. A node accepts deployments only if
 ``deploy_keys`` is set.
+
+The numbers are signed, so the nodes need not vote about code. The node starts new worker processes, and when they
+have imported the application, the old ones finish their tasks and end.
 """
 
 from __future__ import annotations

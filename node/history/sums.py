@@ -6,6 +6,10 @@ PERIODS has steps of its own length. A read adds up both tables.
 
 ``sum_spans`` says when the node was counting. Nothing is known of other times: the node may have been down, an
 earlier release may have run, or an old copy of the file may have been put back.
+
+An attempt counts when it ends. Each node keeps its own sums, so those of a removed node are missing, and a crash
+loses the last moment. Tasks that count as executed after a doubt are named separately. Beyond 500 handlers in one
+bar, a node adds up the rest as "other handlers".
 """
 
 from __future__ import annotations

@@ -24,6 +24,17 @@ any node takes work or gives out an id:
 6. Suspects whose tasks the log does not have wait for a person.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
+
+With the log in PostgreSQL, these tasks are in doubt afterwards, besides those that were running:
+
+- For a handler with ten or more claims a second: the tasks that would have started in the next second.
+- Tasks that wait for a retry or for other tasks, if a later task of the same handler and partition has overtaken
+  them. If a node has survived, this does not affect a task that failed more than 10 s before the loss, and whose
+  retry was due more than 10 s after it.
+- Tasks that ended while an earlier task of their partition was unfinished, if the ledger lacks their end. With a
+  backup's ledger these may be many, unless the history is in PostgreSQL.
+- All waiting tasks, if PostgreSQL was restarted or the cluster was upgraded from 0.1.0. This does not apply if that
+  happened more than 20 s before the ledger's last entry.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""The files in deploy/ are what Kubernetes, Compose and systemd understand, and leave nodes the time to stop."""
+"""The files in deploy/ are what Kubernetes, Compose and systemd understand, and leave nodes the time to stop.
+
+What has run of these files, here or elsewhere, and what has not:
+
+- The unit ran under systemd 252, with ``Restart=always``: a stop during a task, and a restart of a killed
+  supervisor. Of ``Restart=on-failure``, only the exit codes are tested.
+- The steps of the Dockerfile ran without Docker, and so did the nodes as compose.yaml starts them: as user 10001,
+  without capabilities, on a read-only file system.
+- The nodes' manifests ran on the API server, controllers and scheduler of Kubernetes 1.34: placement, a rolling
+  update, and the refusal of a second eviction. The workers' manifests did not. Tests run the pods' commands and
+  probes as processes.
+"""
 
 from __future__ import annotations
 

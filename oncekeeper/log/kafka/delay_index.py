@@ -14,7 +14,7 @@ because that topic has other offsets. The node logs this.
 
 A compacted topic deletes its tombstones after a while (``delete.retention.ms``). An index that was not updated for
 longer may have missed one. That index would for ever keep a task that ended long ago. So ``seen_ms`` tells when the
-index was last up to date, and an index that is too old is built again.
+index was last up to date, and an index that is older than half of that time is built again.
 
 Each message has a checksum, because SQLite does not notice if a disk changed a page. The message also repeats the
 due time of its row, because a changed due time would start a task early.
