@@ -62,6 +62,13 @@ class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
     reason: str
 
 
+class MergedTask(msgspec.Struct, frozen=True, array_like=True, tag="m", gc=False):
+    """The task never runs, because another one stands for it (raft/ledger/values.py). It ends with that task."""
+
+    fence: int
+    merge: int  # the number by which the ledger finds the other task
+
+
 class _Listed(msgspec.Struct, eq=False):
     """The ids under one number of a ``Held``.
 
@@ -77,7 +84,8 @@ class Held:
     """An index that lists ids under a number.
 
     The ledger has one for the claims of each session and one for the suspects of each node, where the number is the
-    fence; and one for all other ids, where the number is the minute in which the ledger forgets them."""
+    fence; one for merged tasks, by ``MergedTask.merge``; and one for all other ids, where the number is the minute
+    in which the ledger forgets them."""
 
     __slots__ = ("_numbers", "count")
 

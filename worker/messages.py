@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
 from oncekeeper.text.cutting import cut, cut_start
 from oncekeeper.worker.causes import Cause
@@ -58,6 +59,11 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int = 0  # a task that has not started so long after it was due is cancelled; 0: never
     stays: bool = False  # declared with kind="io", so it stays with the I/O handlers even if it computes
     takes: str = ""  # a digest of the names and types of its arguments; "": unknown
+    per: str = ""  # the text of its ValueRule (dedup/value_rules.py)
+
+    def __post_init__(self) -> None:
+        if self.per and parse_rule(self.per) is None:
+            raise ValueError(f"per={cut(self.per, ERROR_CHARS_MAX)!r} of {self.name} is no valid rule")
 
     @property
     def lane(self) -> str:

@@ -127,7 +127,8 @@ class LeaderJobs:
         """
         last: float | None = None
         while True:
-            await asyncio.sleep(self._ledger.limits.step_ms(ADVANCE_MS) / 1000)
+            step_ms = self._ledger.limits.step_ms(ADVANCE_MS, self._ledger.values.starts.windows)
+            await asyncio.sleep(step_ms / 1000)
             if not self._replica.is_leader:
                 last = None
                 continue

@@ -30,6 +30,7 @@ from oncekeeper.dedup.ids import (
     parse_runs,
     run_texts,
 )
+from oncekeeper.dedup.value_rules import RULE_CHARS_MAX, parse_rule
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep, split_objects
 from oncekeeper.text.cutting import cut, quoted
@@ -71,6 +72,8 @@ _PRIORITY_FOLLOWS = "\tpriority="
 """We write a task's ``priority`` in the same way, before the ``tracestate``. A node of release 0.1.0 would make a
 dead letter of a newer message, and a program that writes to the log cannot know which releases will read it. This
 way such a node runs the task with the priority of its handler."""
+_PER_FOLLOWS = "\tper="
+"""And its ``per``, before the ``priority``."""
 _PRIORITY = re.compile(r"0|-?(?:[1-9][0-9]?|100)")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -95,6 +98,8 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     if_fails: str = ""  # one of IF_FAILS; "" means "wait"
     tracestate: str = ""
     priority: int | None = None  # None: as the handler declares
+    per: str = ""
+    """The handler's ValueRule as the submitter knew it. The log stores all tasks of one value in one partition."""
 
 
 header_of = attrgetter(*Header.__struct_fields__)
@@ -328,7 +333,7 @@ def validate_message(
             )
         task_id = expected
     check_traceparent(wire.traceparent)
-    submitted_by, tracestate, priority = _split_by(wire.submitted_by, wire.priority)
+    submitted_by, tracestate, priority, per = _split_by(wire.submitted_by, wire.priority)
     after = _parse_after(wire.after)
     if wire.after and _has(after, task_id):
         raise InvalidTask("after", "must not name the task itself: it would wait for ever")
@@ -347,6 +352,7 @@ def validate_message(
         submitted_by=cut(submitted_by, SUBMITTED_BY_CHARS_MAX),
         tracestate=tracestate,
         priority=priority,
+        per=per,
         after=after,
         if_fails=check_after(wire.if_fails, bool(wire.after)),
     )
@@ -425,20 +431,24 @@ def check_priority(priority: object) -> int | None:
     return int(priority)
 
 
-def _split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None]:
-    """Returns who submitted the task, its ``tracestate``, and its priority. An invalid value stays in the first
-    text. ``priority``: the message's field, which goes before the text. Raises InvalidTask if that is wrong."""
+def _split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None, str]:
+    """Returns who submitted the task, its ``tracestate``, its priority and its ``per``. An invalid value stays in
+    the first text. ``priority``: the message's field, which goes before the text. Raises InvalidTask if that is
+    wrong."""
     by = submitted_by or ""
     if (priority is None or priority is msgspec.UNSET) and "\t" not in by:
-        return by, "", None
+        return by, "", None, ""
     state, given = "", check_priority(priority)
     before, found, text = by.rpartition(_STATE_FOLLOWS)
     if found and _TRACESTATE.fullmatch(text):
         by, state = before, text
     before, found, text = by.rpartition(_PRIORITY_FOLLOWS)
     if found and _PRIORITY.fullmatch(text):
-        return before, state, int(text) if given is None else given
-    return by, state, given
+        by, given = before, int(text) if given is None else given
+    before, found, text = by.rpartition(_PER_FOLLOWS)
+    if found and len(text) <= RULE_CHARS_MAX and parse_rule(text) is not None:
+        return before, state, given, text
+    return by, state, given, ""
 
 
 def check_then(then: object) -> str:
@@ -560,6 +570,7 @@ def batch_of(messages: list[Message]) -> TaskBatch:
         submitted_by=first.submitted_by,
         tracestate=first.tracestate,
         priority=first.priority,
+        per=first.per,
         after=first.after,
         if_fails=first.if_fails,
     )
@@ -599,6 +610,8 @@ def encode_header(batch: TaskBatch) -> bytes:
 
 def _header(batch: TaskBatch) -> _Header:
     by = batch.submitted_by
+    if batch.per:
+        by += _PER_FOLLOWS + batch.per
     if batch.priority is not None:
         by += f"{_PRIORITY_FOLLOWS}{batch.priority}"
     if batch.tracestate:
@@ -689,9 +702,9 @@ def decode_single(raw: bytes) -> TaskBatch | None:
     submitted_ms = (row.submitted - _EPOCH) // _MS
     if not 0 < submitted_ms <= TIME_MS_MAX:
         return None
-    submitted_by, tracestate, priority = row.submitted_by or "", "", None
+    submitted_by, tracestate, priority, per = row.submitted_by or "", "", None, ""
     if "\t" in submitted_by:
-        submitted_by, tracestate, priority = _split_by(submitted_by)
+        submitted_by, tracestate, priority, per = _split_by(submitted_by)
     return TaskBatch(
         queue=row.queue,
         handler=row.handler,
@@ -705,6 +718,7 @@ def decode_single(raw: bytes) -> TaskBatch | None:
         submitted_by=submitted_by,
         tracestate=tracestate,
         priority=priority,
+        per=per,
     )
 
 
@@ -740,7 +754,7 @@ def _batch(row: _Header, bodies: tuple[bytes, ...]) -> TaskBatch:
         raise InvalidTask("bodies", f"{len(bodies)} bodies stand beside {len(ids)} ids")
     if keys and len(keys) != len(ids.keys):
         raise InvalidTask("keys", f"{len(keys)} keys stand beside {len(ids.keys)} keyed ids")
-    submitted_by, tracestate, priority = _split_by(row.submitted_by, row.priority)
+    submitted_by, tracestate, priority, per = _split_by(row.submitted_by, row.priority)
     return TaskBatch(
         queue=row.queue,
         handler=row.handler,
@@ -756,6 +770,7 @@ def _batch(row: _Header, bodies: tuple[bytes, ...]) -> TaskBatch:
         submitted_by=submitted_by,
         tracestate=tracestate,
         priority=priority,
+        per=per,
         after=_parse_after(row.after),
         if_fails=check_after(row.if_fails, bool(row.after)),
     )

@@ -10,7 +10,8 @@
 A session may also claim ids for a remote worker. Then the worker's lease holds the claim, and any node may settle
 it in the lease's name (raft/ledger/leases.py).
 
-A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py).
+A claim may be granted only in part, because a limit allows no more (raft/ledger/limits.py), or because a
+task has no place for its value (raft/ledger/values.py).
 
 The fence of a claim is the index of its log entry. One entry never grants an id twice: if the same entry freed the
 id, the claim gets EARLY. So the fences of an id strictly grow. A settle closes only the claim whose fence and
@@ -24,7 +25,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
+from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.dedup.suspects import Suspect
@@ -47,6 +48,7 @@ from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue, check_number, put, reject
 from oncekeeper.raft.ledger.suspects import Word, standing, take_word
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.raft.ledger.waiting_line import PLACE_MS, LinePlace, Waiter
 
 _WORDS = {
@@ -118,6 +120,24 @@ def _grant(
     spans: list[Span],
 ) -> None:
     """Grants as many of the ids as the limits allow. ``part``: the ids and their number."""
+    if not (command.needs_place and state.version >= VALUES_SINCE):
+        _grant_within(state, command, budget, part, old, spans)
+        return
+    for ids, count, has_place in cut(part[0], state.values.may_claim(part[0])):
+        if has_place:
+            _grant_within(state, command, budget, (ids, count), old, spans)
+        else:
+            put(spans, count, Outcome.LIMITED)
+
+
+def _grant_within(
+    state: LedgerState,
+    command: Claim,
+    budget: _Budget,
+    part: tuple[Ids, int],
+    old: Waiting | None,
+    spans: list[Span],
+) -> None:
     ids, count = part
     granted = min(count, budget.left)
     refused = count - granted
@@ -126,6 +146,8 @@ def _grant(
         attempt = 1 if old is None else old.attempt
         state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt))
         put(spans, granted, Outcome.GRANTED, state.index, attempt)
+        if command.needs_place and state.version >= VALUES_SINCE:
+            state.values.started(ids, state.index, command.start_within_ms)
         if command.scopes and state.version >= 2:
             state.limits.charge(ids, granted, command.scopes, state.index, command.start_within_ms)
             budget.left -= granted
@@ -247,6 +269,8 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         waiting = Waiting(claim.fence, claim.attempt, now, "released", now)
         if state.limits.charged:
             state.limits.never_started(ids, claim.fence)
+        if state.values.places:
+            state.values.never_started(ids, claim.fence)
     state.move(ids, count, claim, waiting)
     state.events.append(Freed(ids))
 

@@ -12,7 +12,8 @@ from enum import IntEnum
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.limits import Limit
 
 
@@ -35,6 +36,7 @@ class Outcome(IntEnum):
     BUSY = 14  # a cancel or revive came while a claim is open or a suspect is unresolved
     # A limit allows no more now; detail = ms of ledger time to wait, 0: until another task has ended.
     LIMITED = 15
+    MERGED = 16  # it never runs, and ends with the task that stands for it. Version 6
 
 
 class Result(IntEnum):
@@ -185,6 +187,21 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     since_ms: int = 0  # with ``rank``: the turn of the oldest task, in the line for the limits. Version 6
     rank: int = 0
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
+    needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
+
+
+class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
+    """Asks for a place for each task, under the rule for its value (raft/ledger/values.py). Version 6.
+
+    SETTLED means that the task has a place, now or from before. LIMITED: its value has none free."""
+
+    ids: Ids
+    handler: str
+    rule: ValueRule
+    keys: bytes  # the key of each task's value, one after the other
+    partition: int
+    offsets: tuple[int, ...]
+    times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
@@ -402,7 +419,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep
+    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
@@ -548,6 +565,29 @@ class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
     scope: str
 
 
+class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
+    """These values may have a free place now."""
+
+    keys: tuple[bytes, ...]
+
+
+class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
+    """The task ``into`` stands for these tasks from now on. With debounce, it may be merged into another later."""
+
+    ids: Ids
+    into: TaskId
+
+
+class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
+    """The task ``into`` has ended, and so have all tasks that it stood for. If it was not executed, they are
+    cancelled."""
+
+    ids: Ids
+    into: TaskId
+    handler: str
+    is_executed: bool
+
+
 class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
     """The schedule was created, changed, deleted, paused or resumed, or it fired."""
 
@@ -557,7 +597,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
 Event = (
     SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
     | LettersClosed | LeaseOpened | LeaseClosed
-    | LimitChanged | ScheduleChanged
+    | LimitChanged | ScheduleChanged | ValuesFreed | TasksMerged | MergeEnded
 )  # fmt: skip
 
 

@@ -5,16 +5,17 @@ In production, the functions in raft/ledger/state.py check only the ids that the
 
 from __future__ import annotations
 
-from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, OpenClaim, Waiting
-from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, MergedTask, OpenClaim, Waiting
+from oncekeeper.dedup.ids import KEY_BYTES, Ids, ids_of
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerCorrupt, LedgerState, TaskValue
+from oncekeeper.raft.ledger.value_table import ValueTable
 
 
 def check_invariants(state: LedgerState) -> None:
     """Raises LedgerCorrupt if the state contradicts itself."""
     numbers: dict[type[TaskValue], int] = dict.fromkeys(
-        (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed), 0
+        (OpenClaim, Suspect, Waiting, Dead, Cancelled, Closed, MergedTask), 0
     )
     by_home: dict[tuple[int, int], int] = {}
     held = 0
@@ -32,6 +33,7 @@ def check_invariants(state: LedgerState) -> None:
     _check_leases(state)
     _check_schedules(state)
     _check_limits(state)
+    _check_places(state)
     for ids, past in state.pasts.items():
         known = all(value is not None for _, value in state.states.spans(ids))
         _require(known, f"{ids} is new or executed, and has {past}")
@@ -55,12 +57,14 @@ def _check_value(state: LedgerState, ids: Ids, value: TaskValue) -> None:
         last = LEASES_FROM + state.leases_given if value.session > LEASES_FROM else state.last_session
         _require(value.session <= last, f"{where} names a session that never was")
         _require(state.holder(value.session) is None or value.why == "doubt", f"{where} has a live session")
+    elif isinstance(value, MergedTask):
+        _require(value.merge in state.values.leads, f"{where} was merged into no task")
     else:
         _require(value.at_ms <= state.now_ms, f"{where} is from after now_ms={state.now_ms}")
 
 
 def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> None:
-    indexes: list[Held] = [*state.open.values(), *state.suspects.values(), state.retiring]
+    indexes: list[Held] = [*state.open.values(), *state.suspects.values(), state.retiring, state.merged]
     for held in indexes:
         total = 0
         for key in held.numbers():
@@ -135,6 +139,23 @@ def _check_limits(state: LedgerState) -> None:
         fences = [fence for grants in usage.grants for fence in (grants.first, grants.fence)]
         _require(fences == sorted(fences), f"{scope}: the grants are out of order")
     _require(not running, f"tasks run under limits that are not counted: {running}")
+
+
+def _check_places(state: LedgerState) -> None:
+    values, built = state.values, ValueTable(state.values.row())
+    for task_id, place in values.places.items():
+        value = state.states.get(task_id)
+        has_ended = isinstance(value, Cancelled | MergedTask) or state.executed.spans(ids_of([task_id]))[0][1]
+        _require(not has_ended, f"{place} belongs to a task that has ended")
+        _require(place.is_running == isinstance(value, OpenClaim), f"{place} belongs to {value}")
+        _require(
+            not place.is_open or values.open_place(place.key) is place, f"{place} is open beside another"
+        )
+        _require(not place.merge or state.merged.count_under(place.merge) > 0, f"{place} stands for nothing")
+        _require(values.wait_ms(place) == built.wait_ms(place), f"the counts for {place} are wrong")
+    _require(values.unclaimed == built.unclaimed, f"{values.unclaimed} must be {built.unclaimed}")
+    _require(values.leads == built.leads, "the merges are listed wrongly")
+    _require(values.starts.total == built.starts.total, "the starts of values are counted wrongly")
 
 
 def _require(holds: bool, message: str) -> None:

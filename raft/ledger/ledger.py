@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.state import (
     Session,
 )
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
+from oncekeeper.raft.ledger.values import admit
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]
@@ -54,6 +55,7 @@ CHECKSUM_ITEMS_MAX = 4000
 # Each function checks its whole command before it changes anything.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
+    c.Admit: admit,
     c.Settle: ledger_claims.settle,
     c.Extend: ledger_claims.extend,
     c.Heartbeat: ledger_sessions.heartbeat,
@@ -135,6 +137,9 @@ class Ledger(LedgerReads):
             return Effects(index, proposal, known, (), True)
         answers = tuple([self._answer(command) for command in commands])
         state.tokens.keep(proposer, sequence, answers, state.now_ms)
+        if state.values.freed:
+            state.events.append(c.ValuesFreed(tuple(state.values.freed)))
+            state.values.freed.clear()
         events = tuple(state.events)
         state.events.clear()
         return Effects(index, proposal, answers, events)
@@ -220,6 +225,7 @@ class Ledger(LedgerReads):
         For a large state it covers only numbers, such as the index and the counts, and not the ids."""
         state = self._state
         items = state.states.runs + state.executed.keyed_count + state.tokens.spans + len(state.leases)
+        items += len(state.values.places) + state.values.starts.total
         if items <= CHECKSUM_ITEMS_MAX:
             return self.digest()
         numbers = (

@@ -126,9 +126,10 @@ class LimitTable:
             self.by_scope[scope] = limit
         self.revision = index
 
-    def step_ms(self, longest_ms: int) -> int:
+    def step_ms(self, longest_ms: int, other_windows: Iterable[int] = ()) -> int:
         """Returns how often ledger time should move, so that short windows are measured well."""
         windows = [limit.window_ms for limit in self.by_scope.values() if limit.starts]
+        windows += other_windows
         return max(50, min(longest_ms, min(windows, default=20 * longest_ms) // 20))
 
     def of(self, queue: str, handler: str) -> Scopes:

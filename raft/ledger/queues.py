@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.dedup.claims import Cancelled, Closed, Dead, OpenClaim, Waiting
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenClaim, Waiting
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.suspects import Suspect
@@ -87,6 +87,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
                     state.events.append(Deleted(fresh, cancelled.by))
                     outcome = Outcome.SETTLED
                 put(spans, number, outcome)
+        elif isinstance(value, MergedTask):
+            put(spans, count, Outcome.MERGED)
         elif isinstance(value, Waiting):
             state.move(part, count, value, Cancelled(value.fence, cancelled.by, cancelled.at_ms))
             state.events.append(Deleted(part, cancelled.by))
@@ -112,6 +114,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         if value is None:
             for _, number, outcome in state.unknown(part):
                 put(spans, number, outcome)
+        elif isinstance(value, MergedTask):
+            put(spans, count, Outcome.MERGED)
         elif isinstance(value, Closed):
             put(spans, count, Outcome.CANCELLED)
         elif isinstance(value, Dead | Cancelled):
@@ -149,6 +153,8 @@ def close(state: LedgerState, command: Close) -> Answered:
                     close_part(fresh, number, None)
                 else:
                     put(spans, number, outcome)
+        elif isinstance(value, MergedTask):
+            put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead):
             close_part(part, count, value)
         elif isinstance(value, Cancelled):
@@ -175,6 +181,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                 put(spans, number, outcome)
         elif isinstance(value, OpenClaim | Suspect):
             put(spans, count, Outcome.BUSY)
+        elif isinstance(value, MergedTask):
+            put(spans, count, Outcome.MERGED)
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         else:

@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from oncekeeper.dedup.claims import Closed, Dead, OpenClaim, Waiting, cut
+from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
@@ -29,6 +29,7 @@ from oncekeeper.raft.ledger.state import (
     put,
 )
 from oncekeeper.raft.ledger.suspects import open_claims, standing
+from oncekeeper.raft.ledger.value_table import ValueTable
 
 
 class TaskState(msgspec.Struct, frozen=True):
@@ -37,7 +38,7 @@ class TaskState(msgspec.Struct, frozen=True):
     Times are ledger time. Fields that do not apply to the state are empty."""
 
     state: str
-    """new, unallocated, claimed, suspect, waiting, executed, dead, cancelled."""
+    """new, unallocated, claimed, suspect, waiting, merged, executed, dead, cancelled."""
     fence: int = 0
     """The fence of the last claim. The ledger does not remember it for executed ids."""
     session: int = 0
@@ -60,6 +61,8 @@ class TaskState(msgspec.Struct, frozen=True):
     held_reason: str = ""
     reason: str = ""
     """Why a person has closed the dead letter."""
+    into: TaskId | None = None
+    """The task that stands for a merged one."""
 
     @property
     def is_closed(self) -> bool:
@@ -201,6 +204,8 @@ class LedgerReads:
                 since_ms=value.at_ms,
                 why=value.how,
             )
+        if isinstance(value, MergedTask):
+            return TaskState("merged", into=self._state.values.leads[value.merge].id)
         if isinstance(value, Dead):
             return TaskState("dead", value.fence, attempt=value.attempt, since_ms=value.at_ms)
         if isinstance(value, Closed):
@@ -314,6 +319,11 @@ class LedgerReads:
     def limits(self) -> LimitTable:
         """The limits of queues and handlers, and what is used of them. Only ``apply`` may change them."""
         return self._state.limits
+
+    @property
+    def values(self) -> ValueTable:
+        """The places that tasks hold for their values. Only ``apply`` may change them."""
+        return self._state.values
 
     @property
     def schedules(self) -> Mapping[str, Schedule]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Held, Waiting
+from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Advanced,
@@ -37,6 +38,7 @@ from oncekeeper.raft.ledger.state import (
     LedgerState,
     NodeSeen,
     Session,
+    TaskValue,
     check_name,
     check_number,
     check_text,
@@ -162,6 +164,7 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
         state.timekeeper = command.timekeeper
         if takes_over:
             state.limits.tick(state.now_ms, state.sessions)
+            state.values.tick(state.now_ms)
             return Advanced(state.now_ms)
     before = state.now_ms
     state.now_ms = before + min(command.elapsed_ms, state.settings.advance_ms_max)
@@ -170,6 +173,7 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
             close(state, session, "lapsed")
     lapse_leases(state)
     state.limits.tick(state.now_ms, state.sessions)
+    state.values.tick(state.now_ms)
     state.tokens.retire(state.now_ms)
     step = state.now_ms // state.FORGET_STEP_MS
     if step != before // state.FORGET_STEP_MS:
@@ -190,5 +194,19 @@ def _retire(state: LedgerState, step: int) -> None:
         for part, count, value in list(state.under(state.retiring, expired)):
             if isinstance(value, Waiting) and value.fence and state.version >= RETRIES_KEPT_SINCE:
                 state.move(part, count, value, replace(value, due_ms=state.now_ms))
+            elif any(state.values.of(part)):
+                _retire_around_places(state, part, value)
             else:
                 state.forget(part, count, value)
+
+
+def _retire_around_places(state: LedgerState, ids: Ids, value: TaskValue) -> None:
+    """Keeps the tasks that have a place for their value, such as a dead letter that holds back its account."""
+    for task_id in ids:
+        one = ids_of([task_id])
+        if task_id not in state.values.places:
+            state.forget(one, 1, value)
+        elif isinstance(value, Waiting):
+            state.move(one, 1, value, replace(value, due_ms=state.now_ms))
+        else:
+            state.move(one, 1, value, replace(value, at_ms=state.now_ms))

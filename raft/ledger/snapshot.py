@@ -43,6 +43,7 @@ from oncekeeper.raft.ledger.state import (
     WorkerLease,
 )
 from oncekeeper.raft.ledger.tokens import ProposerRow
+from oncekeeper.raft.ledger.value_table import ValuesRow, ValueTable
 from oncekeeper.raft.ledger.waiting_line import LinePlace
 
 
@@ -78,9 +79,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     leases: tuple[WorkerLease, ...] = ()
     leases_given: int = 0
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
+    value_places: ValuesRow = ValuesRow()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (27, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (28, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 _SETTINGS_AT = _Body.__struct_fields__.index("settings")
@@ -161,6 +163,7 @@ def freeze(state: LedgerState) -> FrozenState:
         leases=tuple(state.leases[number] for number in sorted(state.leases)),
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),
+        value_places=state.values.row(),
     )
     row = list(astuple(body)[:body_fields])
     row[_SETTINGS_AT] = astuple(state.settings)[:setting_fields]
@@ -225,6 +228,7 @@ def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> Ledger
     state.tokens.load(body.proposers)
     state.executed = executed
     state.limits.load(body.limits, body.places)
+    state.values = ValueTable(body.value_places)
     for ids, by in body.stopped:
         state.stopped.set(ids, by)
     for ids, past in body.pasts:

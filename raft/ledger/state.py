@@ -21,6 +21,7 @@ from oncekeeper.dedup.claims import (
     Closed,
     Dead,
     Held,
+    MergedTask,
     OpenClaim,
     Waiting,
     cut,
@@ -29,15 +30,25 @@ from oncekeeper.dedup.claims import (
     single_parts,
 )
 from oncekeeper.dedup.executed import ExecutedSet
-from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
+from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text
 from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.raft.ledger.commands import Deleted, Event, Heartbeat, LimitChanged, Outcome, Span, Timetable
+from oncekeeper.raft.ledger.commands import (
+    Deleted,
+    Event,
+    Heartbeat,
+    LimitChanged,
+    MergeEnded,
+    Outcome,
+    Span,
+    Timetable,
+)
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.tokens import Tokens
+from oncekeeper.raft.ledger.value_table import ValueTable
 
-TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed
+TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
 
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
@@ -196,6 +207,7 @@ class Counts(msgspec.Struct, frozen=True):
     cancelled: int
     retrying: int
     allocated: int
+    merged: int = 0
 
 
 class LedgerState:
@@ -239,6 +251,8 @@ class LedgerState:
         self.queues: dict[str, QueueSetting] = {}
         self.classes: dict[str, HandlerClass] = {}
         self.limits = LimitTable()
+        self.values = ValueTable()
+        self.merged = Held()
         self.stopped: RunMap[str] = RunMap()
         """The running and suspect tasks that were cancelled, and by whom. A change that would let such a task run
         again makes it cancelled instead."""
@@ -261,6 +275,7 @@ class LedgerState:
             Dead: 0,
             Cancelled: 0,
             Closed: 0,
+            MergedTask: 0,
         }
         self.held = 0
 
@@ -300,6 +315,21 @@ class LedgerState:
         self.enter(ids, count, new)
         if old is not None:
             self._tidy(old)
+        if self.values.places:
+            self._follow(ids, new)
+
+    def _follow(self, ids: Ids, new: TaskValue | None) -> None:
+        """Updates the places of tasks that have a new value (None: they were executed), and ends the tasks that
+        were merged into them."""
+        for lead in self.values.changed(ids, new):
+            for part, count, value in list(self.under(self.merged, lead.merge)):
+                self.events.append(MergeEnded(part, lead.id, lead.handler, new is None))
+                if new is None:
+                    self.execute(part, count, value)
+                else:
+                    by = f"the failure of task {id_text(lead.id)}"
+                    self._move(part, count, value, Cancelled(0, by, self.now_ms))
+                    self.events.append(Deleted(part, by))
 
     def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
         """Changes the evidence about suspects, or who holds them for a person. The fence stays the same."""
@@ -324,6 +354,8 @@ class LedgerState:
             raise LedgerCorrupt(
                 f"of {count} ids to execute, {removed} had a state and {added} were not executed"
             )
+        if self.values.places:
+            self._follow(ids, None)
 
     def forget(self, ids: Ids, count: int, old: TaskValue) -> None:
         """Makes ``ids``, which have the value ``old``, new again, because their retention is over."""
@@ -381,6 +413,8 @@ class LedgerState:
             return self.open[value.session], value.fence  # type: ignore[union-attr]
         if kind is Suspect:
             return self.suspects[value.node], value.fence  # type: ignore[union-attr]
+        if kind is MergedTask:
+            return self.merged, value.merge  # type: ignore[union-attr]
         return self.retiring, self.expiry_step(value)  # type: ignore[arg-type]
 
     def _tidy(self, old: TaskValue) -> None:
@@ -452,6 +486,7 @@ class LedgerState:
             cancelled=self.numbers[Cancelled] + self.numbers[Closed],
             retrying=self.numbers[Waiting],
             allocated=self.next_id - 1,
+            merged=self.numbers[MergedTask],
         )
 
     # --- checks of commands -----------------------------------------------------------------------------------

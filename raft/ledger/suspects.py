@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Cancelled, Dead, OpenClaim, Waiting, merged
+from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, OpenClaim, Waiting, merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.suspects import Suspect
@@ -74,7 +74,7 @@ def standing(value: TaskValue) -> tuple[Outcome, int, int]:
         return Outcome.DEAD, 0, 0
     if isinstance(value, Cancelled):
         return Outcome.CANCELLED, 0, 0
-    return Outcome.NEW, 0, 0
+    return Outcome.MERGED if isinstance(value, MergedTask) else Outcome.NEW, 0, 0
 
 
 def suspect_claims(state: LedgerState, session: Session | WorkerLease, why: str) -> None:

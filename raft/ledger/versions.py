@@ -39,6 +39,7 @@ import msgspec
 
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Close,
     Done,
     Enlist,
@@ -64,7 +65,8 @@ know only version 2 would count other majorities (raft/messages.py, MEMBERS). Ve
 with a key of their own. From version 5 on, a leader may end the session of a silent node (raft/ledger/sessions.py).
 From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
 ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
-letters can be closed, and remote workers have leases (raft/ledger/leases.py)."""
+letters can be closed, tasks hold places for their values (raft/ledger/values.py), and remote workers have leases
+(raft/ledger/leases.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -76,6 +78,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Close: 6,
     Enlist: 6,
     Keep: 6,
+    Admit: 6,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

@@ -119,7 +119,7 @@ PLANTS = (
         "a retry is granted under the fence of the attempt before",
         edit(
             claims,
-            "_grant",
+            "_grant_within",
             "granted = min(",
             "fence = old.fence if old is not None and old.fence else state.index\n"
             "    if granted := min(count, budget.left):\n"

@@ -1,0 +1,95 @@
+"""``ValueRule``: what a handler declares for each value of its arguments, such as each customer.
+
+Workers, task messages and the ledger all use this one definition. In messages it is a text:
+
+    account_id concurrency=2 starts=10 window_ms=60000
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+RULE_CHARS_MAX = 400
+ALL_ARGUMENTS = "*"
+WAIT_MS_MAX = 31 * 86_400_000
+_NAME = r"[^\W\d]\w*(?:\.\w+)*"
+_NAMES = re.compile(rf"\*|{_NAME}(?:,{_NAME})*")
+_Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
+_Time = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
+
+
+class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
+    """0 and "" mean that an option is not set."""
+
+    per: str
+    """The fields of the body that make up the value, with commas between them, or ALL_ARGUMENTS. A dot leads into
+    an object or a list."""
+    concurrency: _Count = 0
+    starts: _Count = 0  # in any ``window_ms``
+    window_ms: _Time = 0
+    ordered: str = ""
+    """The name of the order. The tasks of all handlers with the same name run one at a time for each value."""
+    if_dead: Literal["wait", "run"] = "wait"  # what the tasks behind an ordered dead letter do
+    unique: Literal["", "waiting", "unfinished"] = ""
+    debounce_ms: _Time = 0
+    debounce_max_ms: _Time = 0
+
+    @property
+    def merges(self) -> bool:
+        """Whether one run may stand for several submits."""
+        return bool(self.unique or self.debounce_ms)
+
+    @property
+    def at_once(self) -> int:
+        """How many tasks of one value may run at the same time; 0: any number."""
+        return 1 if self.ordered else self.concurrency
+
+    @property
+    def problem(self) -> str:
+        """What is wrong with the rule; "" if nothing is."""
+        if not _NAMES.fullmatch(self.per):
+            return "per must name parameters, or fields of them"
+        if self.ordered and not re.fullmatch(r"[\w.,:*-]+", self.ordered):
+            return "the name of an order may have only letters, digits and _ . , : -"
+        if self.ordered and (self.merges or self.concurrency):
+            return "ordered tasks all run, one at a time: leave out unique, debounce and concurrency"
+        if self.unique and self.debounce_ms:
+            return "unique keeps the first submit, and debounce the last one: choose one of them"
+        if bool(self.starts) != bool(self.window_ms):
+            return "a rate needs a number of starts and a time"
+        if self.debounce_max_ms < self.debounce_ms:
+            return "debounce_max must not be shorter than debounce"
+        if not (self.at_once or self.starts or self.merges):
+            return "per needs one of concurrency, rate, ordered, unique and debounce"
+        if len(self.text) > RULE_CHARS_MAX:
+            return f"the names and options must fit into {RULE_CHARS_MAX} characters"
+        return ""
+
+    @property
+    def text(self) -> str:
+        given = zip(self.__struct_fields__, msgspec.structs.astuple(self), _UNSET, strict=True)
+        return self.per + "".join(f" {name}={value}" for name, value, unset in [*given][1:] if value != unset)
+
+
+_UNSET = msgspec.structs.astuple(ValueRule(""))
+
+
+@lru_cache(maxsize=4096)
+def parse_rule(text: str) -> ValueRule | None:
+    """The inverse of ``ValueRule.text``. Returns None if the text is no valid rule."""
+    if not 0 < len(text) <= RULE_CHARS_MAX:
+        return None
+    per, *options = text.split(" ")
+    fields = dict(zip(ValueRule.__struct_fields__, _UNSET, strict=True))
+    fields |= {name: value for name, _, value in (option.partition("=") for option in options)}
+    fields["per"] = per
+    try:
+        rule = msgspec.convert([*fields.values()], ValueRule, strict=False)
+    except msgspec.ValidationError:
+        return None
+    return None if len(fields) != len(_UNSET) or rule.problem else rule

@@ -1,0 +1,103 @@
+"""The starts that count for the rates of values (``per``): a sliding window log, as in raft/ledger/limits.py.
+
+There may be millions of values, so nothing here is kept for each value except a count. The starts of one step of
+ledger time are one string of keys. A step looks only at the oldest groups, and a snapshot only copies the strings.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from oncekeeper.dedup.ids import KEY_BYTES
+
+_KEY = struct.Struct(f"{KEY_BYTES}s")
+
+
+class StartGroup(msgspec.Struct, array_like=True):
+    """The starts under rates of one window that the log entries from ``first`` to ``fence`` have granted."""
+
+    window_ms: int
+    first: int
+    fence: int
+    keys: bytearray
+    within_ms: int = 0  # how long after asking the tasks may start
+    steps: int = 0  # how many steps of ledger time have passed since, up to 2
+    at_ms: int = 0  # the time of the last of these steps
+
+    def each_key(self) -> Iterator[bytes]:
+        return (key for (key,) in _KEY.iter_unpack(self.keys))
+
+
+class RecentStarts:
+    def __init__(self, groups: Iterable[StartGroup]) -> None:
+        self._groups: dict[int, deque[StartGroup]] = {}
+        self._counts: Counter[bytes] = Counter()
+        self.total = 0
+        for group in groups:
+            self._groups.setdefault(group.window_ms, deque()).append(group)
+            self._counts.update(group.each_key())
+            self.total += len(group.keys) // KEY_BYTES
+
+    def groups(self) -> tuple[StartGroup, ...]:
+        return tuple(group for window_ms in sorted(self._groups) for group in self._groups[window_ms])
+
+    @property
+    def windows(self) -> Iterable[int]:
+        return self._groups.keys()
+
+    def of(self, key: bytes) -> int:
+        return self._counts.get(key, 0)
+
+    def add(self, key: bytes, window_ms: int, within_ms: int, fence: int) -> None:
+        groups = self._groups.setdefault(window_ms, deque())
+        if not groups or groups[-1].steps:
+            groups.append(StartGroup(window_ms, fence, fence, bytearray()))
+        group = groups[-1]
+        group.keys += key
+        group.fence, group.within_ms = fence, max(group.within_ms, within_ms)
+        self._counts[key] += 1
+        self.total += 1
+
+    def take_back(self, key: bytes, window_ms: int, fence: int) -> None:
+        """A task that was granted under this fence has never started."""
+        groups = reversed(self._groups.get(window_ms, deque()))
+        group = next((group for group in groups if group.first <= fence), None)
+        if group is None or group.fence < fence:
+            return
+        at = group.keys.rfind(key)
+        while at > 0 and at % KEY_BYTES:
+            at = group.keys.rfind(key, 0, at + KEY_BYTES - 1)
+        if at >= 0:
+            del group.keys[at : at + KEY_BYTES]
+            self._drop(key)
+
+    def tick(self, now_ms: int) -> list[bytes]:
+        """Ledger time has moved to ``now_ms``. Returns the keys of the starts that do not count any more."""
+        over: list[bytes] = []
+        for window_ms in sorted(self._groups):
+            groups = self._groups[window_ms]
+            while (
+                groups
+                and groups[0].steps == 2
+                and groups[0].at_ms + window_ms + groups[0].within_ms <= now_ms
+            ):
+                over += groups.popleft().each_key()
+            for group in reversed(groups):
+                if group.steps == 2:
+                    break
+                group.steps, group.at_ms = group.steps + 1, now_ms
+            if not groups:
+                del self._groups[window_ms]
+        for key in over:
+            self._drop(key)
+        return over
+
+    def _drop(self, key: bytes) -> None:
+        self.total -= 1
+        self._counts[key] -= 1
+        if not self._counts[key]:
+            del self._counts[key]

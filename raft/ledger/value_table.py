@@ -1,0 +1,230 @@
+"""The places that tasks hold for their values (``per``). A part of the ledger's state from version 6 on.
+
+A task with a ``ValueRule`` is granted a claim only while it has a *place* (raft/ledger/values.py gives it one). The
+ledger knows nothing of the tasks that wait for a place, so its memory does not grow with their number.
+
+    the rule has       the task keeps its place until
+    only limits        its attempt has ended; a retry needs a new place
+    ordered            it is executed or cancelled; a dead letter keeps it if ``if_dead`` is "wait"
+    unique, debounce   it has ended, because the tasks that were merged into it end with it
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.runmap import extend
+from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
+
+VALUES_SINCE = 6
+UNCLAIMED_MAX = 32
+"""How many tasks of one value may have a place and wait for a worker. So one value cannot fill a node's lanes."""
+PLACES_MAX = 1_048_576
+STARTS_MAX = 8_388_608
+RUNNING_LOOK_MS = 50
+RATE_LOOK_MS_MAX = 600_000
+
+
+class ValuePlace(msgspec.Struct, array_like=True, gc=False):
+    id: TaskId
+    key: bytes
+    handler: str
+    rule: ValueRule
+    partition: int  # with ``offset``: where the task stood in the log when it got the place
+    offset: int
+    since_ms: int  # ledger time
+    is_open: bool = False
+    """Whether further tasks of the value are merged into this one."""
+    is_running: bool = False
+    was_claimed: bool = False
+    merge: int = 0
+    """The number in the state of the tasks that were merged into this one; 0: there are none."""
+    first_ms: int = 0  # debounce: when the first task of the burst was submitted (epoch)
+    last_ms: int = 0  # and this one
+
+    @property
+    def due_ms(self) -> int:
+        """The time before which a debounced task must not start (epoch); 0 for other tasks."""
+        rule = self.rule
+        return min(self.last_ms + rule.debounce_ms, self.first_ms + rule.debounce_max_ms)
+
+
+class _Value(msgspec.Struct, gc=False):
+    places: dict[TaskId, ValuePlace] = {}
+    running: int = 0
+    open: ValuePlace | None = None
+
+
+class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
+    """``ValueTable`` as it stands in a snapshot."""
+
+    places: tuple[ValuePlace, ...] = ()
+    starts: tuple[StartGroup, ...] = ()
+    merges_given: int = 0
+
+
+class ValueTable:
+    def __init__(self, row: ValuesRow = ValuesRow()) -> None:  # noqa: B008 - it is frozen
+        self.places: dict[TaskId, ValuePlace] = {}
+        self._values: dict[bytes, _Value] = {}
+        self.unclaimed: Counter[tuple[int, str]] = Counter()
+        """How many tasks have a place and were not claimed since, by partition and handler."""
+        self.leads: dict[int, ValuePlace] = {}
+        """By ``ValuePlace.merge``."""
+        self.merges_given = row.merges_given
+        self.starts = RecentStarts(row.starts)
+        self.freed: list[bytes] = []
+        """The values for which the proposal that is being applied may have made a place free."""
+        for place in row.places:
+            self.add(place)
+
+    def row(self) -> ValuesRow:
+        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given)
+
+    # --- questions --------------------------------------------------------------------------------------------
+
+    def holders(self, key: bytes) -> Iterable[ValuePlace]:
+        value = self._values.get(key)
+        return () if value is None else value.places.values()
+
+    def open_place(self, key: bytes) -> ValuePlace | None:
+        """Returns the place of the task into which a new task of this value would be merged."""
+        value = self._values.get(key)
+        return None if value is None else value.open
+
+    def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
+        """Returns how many more tasks of the value may get a place, once ``ending`` of its running ones have given
+        theirs up. With a rule that merges, limits apply only to claims, so that there is a task to merge into."""
+        if len(self.places) >= PLACES_MAX or self.starts.total >= STARTS_MAX:
+            return 0
+        if rule.merges:
+            return 1
+        value = self._values.get(key)
+        held, waiting = (0, 0) if value is None else (len(value.places), len(value.places) - value.running)
+        free = UNCLAIMED_MAX - waiting
+        if at_once := rule.at_once:
+            free = min(free, at_once - held + ending)
+        if rule.starts:
+            free = min(free, rule.starts - self.starts.of(key) - waiting)
+        return max(0, free)
+
+    def wait_ms(self, place: ValuePlace, granted: int = 0) -> int:
+        """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
+        how many other tasks of the value are about to be claimed."""
+        rule = place.rule
+        if rule.starts and self.starts.of(place.key) + granted >= rule.starts:
+            return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
+        is_full = 0 < rule.at_once <= self._values[place.key].running + granted
+        return RUNNING_LOOK_MS if is_full else 0
+
+    def may_claim(self, ids: Ids) -> list[tuple[int, bool]]:
+        """Returns (count, whether they may be claimed) for the ids in their order."""
+        spans: list[tuple[int, bool]] = []
+        granted: dict[bytes, int] = {}
+        for task_id in ids:
+            place = self.places.get(task_id)
+            if place is None or self.wait_ms(place, before := granted.get(place.key, 0)):
+                extend(spans, 1, False)
+            else:
+                granted[place.key] = before + 1
+                extend(spans, 1, True)
+        return spans
+
+    def of(self, ids: Ids) -> Iterator[ValuePlace]:
+        return filter(None, map(self.places.get, ids))
+
+    # --- changes ----------------------------------------------------------------------------------------------
+
+    def add(self, place: ValuePlace) -> None:
+        self.places[place.id] = place
+        value = self._values.get(place.key)
+        if value is None:
+            value = self._values[place.key] = _Value()
+        value.places[place.id] = place
+        value.running += place.is_running
+        if place.is_open:
+            value.open = place
+        if place.merge:
+            self.leads[place.merge] = place
+        if not place.was_claimed:
+            self.unclaimed[place.partition, place.handler] += 1
+
+    def remove(self, place: ValuePlace) -> None:
+        value = self._values[place.key]
+        del self.places[place.id], value.places[place.id]
+        value.running -= place.is_running
+        if place.is_open:
+            value.open = None
+        if not value.places:
+            del self._values[place.key]
+        self.leads.pop(place.merge, None)
+        self._count_as_claimed(place)
+        self.freed.append(place.key)
+
+    def _count_as_claimed(self, place: ValuePlace) -> None:
+        if not place.was_claimed:
+            place.was_claimed, where = True, (place.partition, place.handler)
+            self.unclaimed[where] -= 1
+            if not self.unclaimed[where]:
+                del self.unclaimed[where]
+
+    def merge_number(self, place: ValuePlace) -> int:
+        if not place.merge:
+            self.merges_given = place.merge = self.merges_given + 1
+            self.leads[place.merge] = place
+        return place.merge
+
+    def started(self, ids: Ids, fence: int, within_ms: int) -> None:
+        """These ids were granted, and start up to ``within_ms`` after their node asked."""
+        for place in self.of(ids):
+            if place.rule.starts:
+                self.starts.add(place.key, place.rule.window_ms, within_ms, fence)
+
+    def never_started(self, ids: Ids, fence: int) -> None:
+        for place in self.of(ids):
+            if place.rule.starts:
+                self.starts.take_back(place.key, place.rule.window_ms, fence)
+
+    def tick(self, now_ms: int) -> None:
+        self.freed += self.starts.tick(now_ms)
+
+    def changed(self, ids: Ids, new: object) -> list[ValuePlace]:
+        """These tasks have a new state; None: they were executed. Returns the places that were given up, and into
+        whose tasks others were merged."""
+        ended = []
+        for place in list(self.of(ids)):
+            if type(new) is OpenClaim:
+                self._claim(place)
+            elif not _keeps_place(place.rule, new):
+                self.remove(place)
+                if place.merge:
+                    ended.append(place)
+            elif place.is_running:
+                place.is_running = False
+                self._values[place.key].running -= 1
+        return ended
+
+    def _claim(self, place: ValuePlace) -> None:
+        value = self._values[place.key]
+        if len(value.places) - value.running >= UNCLAIMED_MAX:
+            self.freed.append(place.key)
+        place.is_running = True
+        value.running += 1
+        self._count_as_claimed(place)
+        if place.is_open and place.rule.unique != "unfinished":
+            place.is_open, value.open = False, None  # this run may miss what a later submit is about
+
+
+def _keeps_place(rule: ValueRule, new: object) -> bool:
+    if isinstance(new, Dead):
+        return bool(rule.ordered) and rule.if_dead == "wait"
+    if rule.ordered or rule.merges:
+        return isinstance(new, Waiting | Suspect)
+    return isinstance(new, Waiting) and new.how in ("released", "held")

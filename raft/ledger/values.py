@@ -1,0 +1,111 @@
+"""The command Admit: tasks get a place for their value (raft/ledger/value_table.py), or are merged into another.
+
+**Exclusion and limits.** A value has only as many places as its rule allows, and a claim needs a place.
+
+**Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
+partition asks for them in the order of the log. An ordered task keeps its place
+until it has ended, so the next one cannot overtake it.
+
+**No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
+being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
+the exception that a user asks for: such a task is open until it has ended.
+
+A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
+cancelled, the merged one is cancelled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from oncekeeper.dedup.claims import MergedTask, Waiting
+from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
+from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Span, TasksMerged
+from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
+from oncekeeper.raft.ledger.suspects import standing
+from oncekeeper.raft.ledger.value_table import ValuePlace
+
+
+def admit(state: LedgerState, command: Admit) -> Answered:
+    _check(state, command)
+    spans: list[Span] = []
+    at = 0
+    for part, count, outcome, fence, detail in _standings(state, command.ids):
+        if outcome is Outcome.NEW:
+            for number, task_id in enumerate(part, at):
+                put(spans, 1, _admit_one(state, command, task_id, number))
+        else:
+            put(spans, count, outcome, fence, detail)
+        at += count
+    return Answered(tuple(spans))
+
+
+def _check(state: LedgerState, command: Admit) -> None:
+    total = state.check_ids("ids", command.ids)
+    check_name("handler", command.handler)
+    check_text("rule", command.rule.text)
+    check_number("partition", command.partition, 0, 2**63 - 1)
+    if command.rule.problem:
+        reject(f"rule: {command.rule.problem}")
+    times = total if command.rule.debounce_ms else 0
+    if (len(command.keys), len(command.offsets), len(command.times_ms)) != (total * KEY_BYTES, total, times):
+        reject("keys and offsets must have an entry for each id, and times_ms only with debounce")
+    for number in (*command.offsets, *command.times_ms):
+        check_number("offsets and times_ms", number, 0, 2**62)
+
+
+def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
+    for part, count, value in state.parts(ids):
+        if value is None:
+            yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
+        else:
+            yield part, count, *standing(value)
+
+
+def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
+    values, rule = state.values, command.rule
+    if task_id in values.places:
+        return Outcome.SETTLED
+    key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
+    if values.leads and isinstance(state.states.get(task_id), MergedTask):
+        return Outcome.MERGED  # by an earlier id of this command
+    if not values.free(key, rule):
+        return Outcome.LIMITED
+    place = ValuePlace(
+        task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms
+    )
+    if rule.debounce_ms:
+        place.first_ms = place.last_ms = command.times_ms[at]
+    if rule.merges and _is_untouched(state, task_id):
+        if (other := values.open_place(key)) is None:
+            place.is_open = True
+        elif state.states.runs < state.settings.entries_max // 2:  # the other half is for claims
+            return _merge(state, place, other)
+    values.add(place)
+    return Outcome.SETTLED
+
+
+def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
+    """Whether the task has neither been claimed, nor retried by a person."""
+    value = state.states.get(task_id)
+    return value is None or (isinstance(value, Waiting) and value.how == "held")
+
+
+def _merge(state: LedgerState, new: ValuePlace, old: ValuePlace) -> Outcome:
+    values = state.values
+    is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
+    if not (new.rule.debounce_ms and old.rule.debounce_ms and is_newer):
+        _merge_into(state, new.id, old)
+        return Outcome.MERGED
+    values.remove(old)
+    new.is_open, new.merge, new.since_ms = True, old.merge, old.since_ms
+    new.first_ms, new.last_ms = min(old.first_ms, new.first_ms), max(old.last_ms, new.last_ms)
+    values.add(new)
+    _merge_into(state, old.id, new)
+    return Outcome.SETTLED
+
+
+def _merge_into(state: LedgerState, task_id: TaskId, lead: ValuePlace) -> None:
+    ids = ids_of([task_id])
+    state.move(ids, 1, state.states.get(task_id), MergedTask(0, state.values.merge_number(lead)))
+    state.events.append(TasksMerged(ids, lead.id))
