@@ -58,7 +58,7 @@ def submit(
     ] = None,
     after: Annotated[
         list[str] | None,
-        Option(help="Wait for these tasks: 17, or 100-199. May be repeated."),
+        Option(help="Wait for these tasks: 17, 100-199, or 17.with_children. May be repeated."),
     ] = None,
     if_fails: Annotated[
         IfFails | None, Option(help="What to do if a task of --after is a dead letter, or cancelled.")

@@ -25,10 +25,12 @@ from oncekeeper.node.code.deployer import Deployer
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.dependents import ended_by
+from oncekeeper.node.coordinator.flows import FlowWalks
 from oncekeeper.node.coordinator.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.economy_watch import EconomyWatch
+from oncekeeper.node.effects.flow_reader import FlowReader
 from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.other_nodes import OtherNodes, waits_note
 from oncekeeper.node.effects.performer import Performer
@@ -209,6 +211,9 @@ class Node:
                 self._pacer,
             ),
             delays=self.delays,
+            flows=FlowReader(
+                FlowWalks(self.ledger), self.log, self.clock, self.runners.sure_look_at_outbox, self.notes
+            ),
             crash=self.crash,
             counts=self.counts,
             outcome_logger=OutcomeLogger(config.log_executed, tells_errors=not config.encryption_keys),

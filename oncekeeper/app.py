@@ -300,7 +300,8 @@ class Task(Submitter[P, R]):
         earlier than this long after ``submit``. ``due``: the task runs no earlier than this time (a datetime
         with a time zone). ``then``: what happens when the task is due: "run" (the default) starts it at once,
         "enqueue" puts it at the end of its queue. ``after``: the handles of tasks; this one starts when all of them
-        are executed. ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
+        are executed. With ``handle.with_children`` it also waits for all that this task submits, to any depth.
+        ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
         person retries it, "cancel" this task, too, or "run" it anyway. ``submit_now``: a handler submits the
         task at once, instead of when the handler has returned. So the task exists even if the handler raises, and
         another attempt submits another task. ``priority``: from -100 to 100, in place of the handler's.

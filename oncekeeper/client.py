@@ -74,7 +74,7 @@ from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
-from oncekeeper.submits.parent import submitter
+from oncekeeper.submits.parent import as_child, submitter
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.hints import NEW_WORKER, not_registered
@@ -469,7 +469,7 @@ class Client(TaskQueries, OwnedWrites):
                     priority=priority,
                 )
             )
-        submit = Submit(self, batches, numbers)
+        submit = Submit(self, [as_child(batch, self.cluster_id) for batch in batches], numbers)
         try:
             if has_large:
                 self._check_large(batches)

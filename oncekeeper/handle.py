@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, cast, overload
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order, parts_of
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
 from oncekeeper.message.envelope import check_number_after
+from oncekeeper.message.flows import with_flows
 from oncekeeper.submits.owned import owned_here
 from oncekeeper.text import hints
 
@@ -68,6 +69,11 @@ class Handle(Generic[R_co]):
     @property
     def id(self) -> str:
         return id_text(self.task_id)
+
+    @property
+    def with_children(self) -> WithChildren:
+        """For ``after``: this task, and all tasks that it submits, to any depth."""
+        return WithChildren(self)
 
     def status(self) -> State:
         """Returns "waiting", "delayed", "running", "suspect", "executed", "dead" or "cancelled"."""
@@ -226,6 +232,11 @@ class Handles(Sequence[Handle[R]]):
         for part in self.parts:
             yield from part
 
+    @property
+    def with_children(self) -> WithChildren:
+        """For ``after``: these tasks, and all tasks that they submit, to any depth."""
+        return WithChildren(self)
+
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
 
@@ -267,6 +278,16 @@ class Handles(Sequence[Handle[R]]):
         return f"<Handles of {len(self)} tasks>"
 
 
+class WithChildren:
+    """What ``with_children`` of a handle returns. It is only for ``after``."""
+
+    def __init__(self, parents: Handle[Any] | Handles[Any]) -> None:
+        self.parents = parents
+
+    def __repr__(self) -> str:
+        return f"{self.parents!r}.with_children"
+
+
 def cluster_id_of(client: object) -> str:
     """Returns the id of the client's cluster; "" if it is unknown, as for a client that has only addresses."""
     try:
@@ -275,31 +296,36 @@ def cluster_id_of(client: object) -> str:
         return ""  # the program submits only in transactions, and needs no access to the cluster
 
 
-Before = Handle[Any] | Handles[Any] | Iterable[Handle[Any] | Handles[Any]]
-"""The tasks that another one waits for: a handle, several, or what ``submit_many`` returned."""
+Before = Handle[Any] | Handles[Any] | WithChildren | Iterable[Handle[Any] | Handles[Any] | WithChildren]
+"""The tasks that another one waits for: a handle, what ``submit_many`` returned, their ``with_children``, or
+several of these."""
 
 
 def ids_before(after: Before | None, cluster_id: Callable[[], str] = str) -> Ids:
     """Returns the ids of the tasks that another one waits for. Raises InvalidTask, also if they are known to be of
     another cluster: there the same numbers are other tasks."""
     named: list[tuple[int, int] | bytes] = []
+    parents: list[tuple[int, int] | bytes] = []
     given: Any = () if after is None else after  # Any, because callers may ignore the type hints
-    if isinstance(given, str | bytes) or not isinstance(given, Handle | Iterable):
+    if isinstance(given, str | bytes) or not isinstance(given, Handle | WithChildren | Iterable):
         raise InvalidTask("after", f"must be a handle, or several, not {type(given).__name__}")
-    for part in (given,) if isinstance(given, Handle | Handles) else given:
-        theirs = part.cluster_id if isinstance(part, Handle | Handles) else ""
-        if theirs and theirs != (cluster_id() or theirs):
-            raise InvalidTask("after", "must have tasks of the same cluster: these are of another one")
-        if isinstance(part, Handles):
-            for ids in part.parts:
-                named += (*ids.runs, *ids.keys)
-        elif not isinstance(part, Handle):
-            raise InvalidTask("after", f"must have handles, not {type(part).__name__}")
-        elif isinstance(part.task_id, int):
-            named.append((part.task_id, 1))
+    for part in (given,) if isinstance(given, Handle | Handles | WithChildren) else given:
+        if isinstance(part, WithChildren):
+            parents += (found := _parts_of(part.parents, cluster_id))
+            named += found
         else:
-            named.append(part.task_id)
-    return check_number_after(in_order(named))
+            named += _parts_of(part, cluster_id)
+    return check_number_after(with_flows(in_order(named), in_order(parents)))
+
+
+def _parts_of(tasks: object, cluster_id: Callable[[], str]) -> list[tuple[int, int] | bytes]:
+    if not isinstance(tasks, Handle | Handles):
+        raise InvalidTask("after", f"must have handles, not {type(tasks).__name__}")
+    if (theirs := tasks.cluster_id) and theirs != (cluster_id() or theirs):
+        raise InvalidTask("after", "must have tasks of the same cluster: these are of another one")
+    if isinstance(tasks, Handles):
+        return [part for ids in tasks.parts for part in parts_of(ids)]
+    return [(tasks.task_id, 1) if isinstance(tasks.task_id, int) else tasks.task_id]
 
 
 def _seconds(timeout: Duration | None) -> float | None:

@@ -11,10 +11,12 @@ from collections import deque
 from typing import Generic, Protocol, TypeVar, assert_never
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.children import children_of
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import answer_of_store
+from oncekeeper.node.coordinator.flows import FlowWalks
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Answer, Command, Fact
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -61,6 +63,7 @@ class CoordinatorDriver(Generic[W]):
         self.asked: deque[m.Propose] = deque()
         self.works: deque[tuple[Work, int]] = deque()
         """The work that was dispatched, each with the position of its next task."""
+        self._walks = FlowWalks(world.ledger)
         self._events: deque[m.Event] = deque()
         self._feeding = False
 
@@ -103,6 +106,8 @@ class CoordinatorDriver(Generic[W]):
             case m.AskOthers(handlers):
                 # All nodes here have the same application.
                 self._events.append(m.OthersAsked(dict.fromkeys(handlers, False)))
+            case m.WalkFlows():
+                self.walk(effect)
             case m.Remember(attempts):
                 self.world.attempts.extend(attempts)
             case m.Defer() | m.MoveDelayed() | m.EnqueueDue() | m.LoadDue() | m.FetchDue() | m.LookUp():
@@ -111,6 +116,15 @@ class CoordinatorDriver(Generic[W]):
                 pass  # there is no log for people here, no journal that could fill up, and no remote worker
             case _:
                 assert_never(effect)
+
+    def walk(self, effect: m.WalkFlows) -> None:
+        rounds = self._walks.rounds(effect, self.world.now_ms)
+        try:
+            wanted = next(rounds)
+            while True:
+                wanted = rounds.send(children_of(wanted, self.world.log))
+        except StopIteration as end:
+            self.feed(end.value)
 
     def answer_one(self) -> None:
         """Lets the ledger answer the oldest proposal."""

@@ -171,6 +171,7 @@ class InMemoryCluster:
                 sum([member.step() for member in self._live()])
                 or self._world.requeue()
                 or sum([self._take_outbox(app) for app in self._clients])
+                or sum([member.walk_now() for member in self._live()])
             ):
                 steps += 1
                 if steps > STEPS_MAX:

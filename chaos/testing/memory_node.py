@@ -58,6 +58,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         self._crashes = crashes
         self._loop = loop
         self._handed: dict[int, Work] = {}
+        self._to_walk: m.WalkFlows | None = None
 
     def join(self) -> None:
         (answer,) = self.world.propose((Join(self.name, self.incarnation, LIVE_TIMEOUT_MS, speaks=NEWEST),))
@@ -108,6 +109,16 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
                 for task_id in work.ids.part(at, count):
                     self.marks.pop((work.fence, task_id), None)
         super().perform(effect)
+
+    def walk(self, effect: m.WalkFlows) -> None:
+        self._to_walk = effect  # the outbox may still have tasks of these flows
+
+    def walk_now(self) -> bool:
+        """Call it when the outboxes are empty. Returns whether there were flows to walk."""
+        effect, self._to_walk = self._to_walk, None
+        if effect is not None:
+            super().walk(effect)
+        return effect is not None
 
     # --- what it does when it is its turn ---------------------------------------------------------------------
 

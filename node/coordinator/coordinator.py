@@ -38,6 +38,7 @@ from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
+from oncekeeper.node.coordinator.flows import Flows
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads, PartitionView
 from oncekeeper.node.coordinator.slices import TaskSlice
@@ -122,6 +123,8 @@ class Coordinator:
                 state.dependents.ended(ids)
             case m.TasksEnded(ids):
                 state.dependents.ended(ids)
+            case m.FlowsWalked():
+                state.dependents.walked(event, state.now_ms)
             case m.TaskStopped(task_id):
                 state.stops.add(task_id)
             case m.OthersAsked(known):
@@ -154,6 +157,7 @@ class Coordinator:
         self._dispatcher.adopt_orphans()
         intake.confirm()
         self._claimer.propose()
+        state.effects += state.dependents.flows.walks()
         state.bodies.look(self.in_hand, state.now_ms)
         intake.read_more()
         if state.fleet.has_news and not self._tells_load:
@@ -223,6 +227,10 @@ class Coordinator:
     def has_dependents(self) -> bool:
         """Whether tasks wait here for others, so that the node must send ``TasksEnded`` events."""
         return bool(self._state.dependents)
+
+    @property
+    def flows(self) -> Flows:
+        return self._state.dependents.flows
 
     @property
     def running_tasks(self) -> int:

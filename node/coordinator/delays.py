@@ -42,8 +42,9 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.dependents import Before, Dependents
+from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import DueQueue, EnqueueDue, FetchDue, part_of
+from oncekeeper.node.coordinator.flow_walk import Before
 from oncekeeper.node.coordinator.left_tasks import LeftRows
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import ResumedTasks, is_look

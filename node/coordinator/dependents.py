@@ -17,6 +17,8 @@ In the store the row of such a task has no due time, but a number made from the 
 oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
 week holds up nothing.
 
+A dependent of a whole flow waits in the same way, for the task that a walk of the flow has found (flows.py).
+
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
 and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
 either, because a crash in between would lose that task.
@@ -25,7 +27,6 @@ either, because a crash in between would lose that task.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
 from oncekeeper.log.delay_port import (
@@ -36,6 +37,8 @@ from oncekeeper.log.delay_port import (
     when_executed,
 )
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.flow_walk import Before, key_of
+from oncekeeper.node.coordinator.flows import Flows, FlowsWalked, flow_of
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_keyed
@@ -50,19 +53,7 @@ ROWS_MAX = 200_000
 _STARTED = frozenset({"retry", "released", "testimony", "ruled"})
 """The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
 been executed."""
-
-
-class Before(NamedTuple):
-    """What the ledger knows of the tasks before a dependent."""
-
-    awaited: TaskId | None
-    """One of them that is not executed; None: the dependent may start, or is to be cancelled."""
-    failed: TaskId | None
-    """One of them that died or was cancelled."""
-
-    @property
-    def key(self) -> int:
-        return 0 if self.awaited is None else key_of(self.awaited)
+_NOT_WALKED = Before(0, None)  # no task has this id
 
 
 def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
@@ -97,13 +88,14 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
     return Ids(tuple(runs), tuple(keys))
 
 
+def _could_start(piece: TaskSlice) -> bool:
+    """Whether the piece was free to start already, and then waited for its queue."""
+    due_ms = piece.row.due_ms if piece.row is not None else 0
+    return has_no_time(due_ms) and not waits_for_tasks(due_ms)
+
+
 def _at(ids: Ids, at: int) -> TaskId | None:
     return next(iter(ids.part(at, 1))) if at >= 0 else None
-
-
-def key_of(task_id: TaskId) -> int:
-    """Returns 40 bits of an id. If two awaited tasks share these bits, that only costs a needless look."""
-    return task_id & ((1 << 40) - 1) if isinstance(task_id, int) else int.from_bytes(task_id[:5], "big")
 
 
 def ended_by(effects: Effects) -> Ids:
@@ -128,6 +120,7 @@ class Dependents:
         self._ledger = ledger
         self._partitions = partitions
         self._here: dict[int, tuple[int, int, TaskSlice]] = {}  # number -> until when, awaited key, piece
+        self.flows = Flows(ledger)
         self._number = 0
         self._by_key: dict[int, set[int]] = {}
         self._rows: dict[int, dict[Delayed, bool]] = {}
@@ -146,16 +139,27 @@ class Dependents:
 
     def before(self, piece: TaskSlice) -> Before:
         """Returns what this piece has to wait for. Asks the ledger each time."""
-        due_ms = piece.row.due_ms if piece.row is not None else 0
-        if has_no_time(due_ms) and not waits_for_tasks(due_ms):
-            return Before(None, None)  # it could start already, but its queue was paused
-        found = look_before(self._ledger, piece.batch)
+        if _could_start(piece):
+            return Before(None, None)
+        found = self._look(piece)
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
         # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks
         # before it had been executed. (This shortcut is only for keyed tasks, because after a restore a task may
         # count as claimed although it never started.)
         return Before(None, None) if self._has_started(piece) else found
+
+    def _look(self, piece: TaskSlice) -> Before:
+        if (flow := flow_of(piece.batch)) is None:
+            return look_before(self._ledger, piece.batch)
+        return self.flows.before(flow, piece.ids) or _NOT_WALKED
+
+    def holds(self, piece: TaskSlice, now_ms: int) -> bool:
+        """Keeps the piece if its flow must be walked before ``before`` can answer."""
+        return not _could_start(piece) and self.flows.holds(piece, now_ms)
+
+    def walked(self, event: FlowsWalked, now_ms: int) -> None:
+        self.freed += filter(self._partitions.is_ours, self.flows.walked(event, now_ms))
 
     def _has_started(self, piece: TaskSlice) -> bool:
         return all(self._ledger.describe(task_id).why in _STARTED for task_id in piece.ids)
@@ -206,11 +210,12 @@ class Dependents:
 
     def stored(self, row: Delayed, piece: TaskSlice) -> None:
         """The store has this row of a dependent. If the awaited task ended during the write, it is due now."""
-        before = look_before(self._ledger, piece.batch)
-        if before.awaited is None or when_executed(before.key, row.may_have_run) != row.due_ms:
+        before = self._look(piece)
+        if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
         elif row not in (rows := self._rows.setdefault(before.key, {})) and self._known < ROWS_MAX:
-            rows[row] = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
+            is_plain = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
+            rows[row] = is_plain and flow_of(piece.batch) is None
             self._known += 1
 
     # --- what ended -------------------------------------------------------------------------------------------
@@ -277,6 +282,5 @@ class Dependents:
         return next(iter(self._here.values()))[0] if self._here else None
 
     def pieces(self) -> list[TaskSlice]:
-        return [piece for _, _, piece in self._here.values()] + [
-            each for some in self._cancels.values() for each in some
-        ]
+        cancels = [each for some in self._cancels.values() for each in some]
+        return [piece for _, _, piece in self._here.values()] + cancels + self.flows.pieces()

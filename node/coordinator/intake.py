@@ -290,6 +290,8 @@ class Intake:
 
     def _waits_for_tasks(self, piece: TaskSlice) -> bool:
         """Whether tasks before the piece are not executed yet. Then it waits, or is cancelled."""
+        if self._dependents.holds(piece, self._state.now_ms):
+            return True
         before = self._dependents.before(piece)
         if before.awaited is not None:
             if piece.row is not None and self._state.delays is not None:

@@ -19,6 +19,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.due_queue import EnqueueDue as EnqueueDue
 from oncekeeper.node.coordinator.due_queue import FetchDue as FetchDue
 from oncekeeper.node.coordinator.due_queue import LoadDue as LoadDue
+from oncekeeper.node.coordinator.flows import FlowsWalked as FlowsWalked
+from oncekeeper.node.coordinator.flows import WalkFlows as WalkFlows
 from oncekeeper.node.coordinator.slices import Seat, TaskSlice
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
@@ -270,7 +272,7 @@ Event = (
     SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
-    | EconomyChanged | WorkerReached | OthersUse | Unfollowed
+    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | FlowsWalked
 )  # fmt: skip
 
 
@@ -391,7 +393,7 @@ class Release(msgspec.Struct, frozen=True):
 
 
 Effect = (
-    Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release
+    Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
 )  # fmt: skip
 

@@ -41,6 +41,7 @@ class SliceState(Enum):
     HELD = "has read it, and waits until the node that claimed it has settled it"
     ELSEWHERE = "does not run such tasks, and waits for a node that does"
     BLOCKED = "waits until the tasks before it were executed"
+    WALKING = "is looking up the tasks of the flow before it, in the log and the outbox"
     FORWARDING = "is moving it to a node that serves its queue"
     IN_DOUBT = "is looking for evidence whether it took effect"
     STORING = "is writing it to the store of delayed tasks, or looks for it there"
@@ -51,7 +52,7 @@ class SliceState(Enum):
 
 _S = SliceState
 _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # to other nodes
-_LINKED: Final = frozenset({_S.BLOCKED, _S.CONFIRMING})  # the tasks before it are looked at
+_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING})  # the tasks before it are looked at
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     # to itself: after a Confirm a suspect that nobody holds is sorted anew
     _S.SORTING: _LEFT
@@ -68,6 +69,7 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.HELD: frozenset({_S.SORTING, _S.STORING, _S.HELD, _S.RUNNING}),
     _S.ELSEWHERE: frozenset({_S.SORTING}),
     _S.BLOCKED: frozenset({_S.SORTING, _S.STORING}),
+    _S.WALKING: frozenset({_S.SORTING, _S.STORING}),
     _S.FORWARDING: frozenset({_S.PASSED}),
     _S.IN_DOUBT: frozenset({_S.SORTING, _S.PARKING, _S.CONFIRMING}),
     _S.STORING: _LEFT | _LINKED | {_S.READY, _S.HELD, _S.STORING, _S.SORTING, _S.PASSED},

@@ -24,6 +24,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.slices import TaskSlice, share_out
 from oncekeeper.node.effects.delay_effects import DelayEffects
+from oncekeeper.node.effects.flow_reader import FlowReader
 from oncekeeper.node.effects.log_reader import LogReader
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
@@ -73,6 +74,7 @@ class Performer:
     _may_start: Callable[[Iterable[TaskSlice]], Awaitable[bool]]
     _reading: LogReader
     _delays: DelayEffects
+    _flows: FlowReader
     _crash: CrashPoint
     _counts: NodeCounts
     _outcome_logger: OutcomeLogger
@@ -152,6 +154,8 @@ class Performer:
                 self._spawn(self._delays.write(effect))
             case m.AskOthers(handlers):
                 self._spawn(self._ask_others(handlers))
+            case m.WalkFlows():
+                self._spawn(self._walk(effect))
             case m.Forward(ticket, tasks):
                 self._spawn(self._forward(ticket, tasks))
             case m.LoadDue() | m.FetchDue() | m.LookUp():
@@ -212,6 +216,9 @@ class Performer:
 
     async def _ask_others(self, handlers: frozenset[str]) -> None:
         self.feed(m.OthersAsked(await self._others_have(handlers)))
+
+    async def _walk(self, effect: m.WalkFlows) -> None:
+        self.feed(await self._flows.walk(effect))
 
     async def _confirm(self, ticket: int) -> None:
         while not await self._barrier():

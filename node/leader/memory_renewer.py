@@ -6,6 +6,8 @@ queue, or for a person. When it goes on, it needs
 - from the ledger: how the tasks before it have ended (``after``). An id that it does not know proves nothing,
   so the task would wait for ever;
 - from the log: their results;
+- if it waits for flows: the ends of all their tasks, and the lists of these (oncekeeper/log/children.py). Without a
+  list it would start too early;
 - from the log, if it has run before: the records of what its handler has submitted
 (oncekeeper/submits/owned_records.py).
   Without them these tasks would be lost, or submitted twice.
@@ -25,8 +27,9 @@ from functools import partial
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
-from oncekeeper.dedup.ids import Ids, TaskId, united
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
 from oncekeeper.errors import InvalidTask, LogUnusable
+from oncekeeper.log.children import ChildLog, children_of, list_id, mark_ids
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
@@ -40,7 +43,9 @@ from oncekeeper.log.port import (
     Unsent,
 )
 from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.flows import parents_in
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.coordinator.flow_walk import FlowTasks
 from oncekeeper.node.ports import LogPart
 from oncekeeper.raft.ledger.commands import Command, Outcome, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -156,17 +161,37 @@ class MemoryRenewer:
             tuple(run for ids in before for run in ids.runs), tuple(key for ids in before for key in ids.keys)
         ))  # fmt: skip
         for ids in _parts(all_before):
-            if self._ledger.version >= NEW_COMMANDS[Renew] and self._ledger.is_fading(ids):
-                await self._propose((Renew(ids),))
+            await self._renew_ends(ids)
             # Renew only the results of executed tasks, because another attempt may replace any other result
             # meanwhile.
             spans = [(span.count, span.outcome is Outcome.EXECUTED) for span in self._ledger.classify(ids)]
             for part, _, is_executed in cut(ids, spans):
                 if is_executed:
                     await self._write(partial(self._renew_results, part))
+        for after in filter(parents_in, before):
+            await self._renew_flow(after)
         started = [each for batch in batches for each in self._started(batch.ids, has_run)]
         if started:
             await self._write(partial(self._renew_records, started))
+
+    async def _renew_ends(self, ids: Ids) -> None:
+        if self._ledger.version >= NEW_COMMANDS[Renew] and self._ledger.is_fading(ids):
+            await self._propose((Renew(ids),))
+
+    async def _renew_flow(self, after: Ids) -> None:
+        """Goes through the flow, also below the tasks that have not ended: they may end much later."""
+        tasks = FlowTasks(parents_in(after))
+        while ids := tasks.take():
+            await self._renew_ends(ids)
+            await self._write(partial(self._renew_lists, ids))
+            tasks.add(each.ids for each in (await self._log.look(partial(children_of, ids))).listed)
+
+    def _renew_lists(self, ids: Ids, log: TaskLog) -> None:
+        if isinstance(log, ChildLog):
+            if old := log.kept_lists(ids_of(map(list_id, ids)), self._wall_ms() - RESULTS_OLD_MS):
+                log.keep_lists(old)
+            if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
+                self._renew_results(ids_of(mark_ids(ids)), log)
 
     def _started(self, ids: Ids, has_run: bool) -> Iterator[tuple[TaskId, int]]:
         """Yields the tasks that have run and may go on, each with the fence of its lost claim, or 0."""

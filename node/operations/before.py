@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -13,7 +14,10 @@ from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.coordinator.flow_walk import Before, Flow, FlowState, before_as_walked
+from oncekeeper.node.coordinator.flows import flow_of
 from oncekeeper.node.operations.delayed_tasks import places_of
+from oncekeeper.node.operations.flow_states import state_of_flow
 from oncekeeper.node.operations.lookup import state_in_log, state_of
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -43,29 +47,46 @@ class Branch(msgspec.Struct, kw_only=True):
     """How many runs of ids before it are not shown, because the tree is too large."""
 
 
-def blocked_by(ledger: Ledger, batch: TaskBatch, forgotten: Container[TaskId]) -> str:
-    """Returns why a task cannot start until a person acts: a task before it failed. Else an empty text.
+class FromLog(NamedTuple):
+    """What only the log tells about the tasks before some dependents."""
 
-    ``forgotten``: the answer of ``forgotten_letters``."""
+    forgotten: set[TaskId]
+    """Dead letters that the ledger has forgotten. They block a task whatever its ``if_fails`` is, because
+    ``if_fails`` applies only to failures that the ledger knows."""
+    flows: dict[Flow, FlowState]
+
+
+def blocked_by(ledger: Ledger, batch: TaskBatch, known: FromLog) -> str:
+    """Returns why a task cannot start until a person acts: a task before it failed. Else an empty text."""
     if not batch.after:
         return ""
-    awaited, failed = look_before(ledger, batch)
+    awaited, failed = _before(ledger, batch, known.flows)
     if failed is not None and batch.if_fails in ("", "wait"):
         return f"task {id_text(failed)}, which comes before it, is {in_state(state_of(ledger, failed))}"
-    if awaited is not None and awaited in forgotten:
+    if awaited is not None and awaited in known.forgotten:
         return f"task {id_text(awaited)}, which comes before it, is a dead letter, and long forgotten by the ledger"
+    if awaited is not None and any(awaited == each.unlisted for each in known.flows.values()):
+        return f"task {id_text(awaited)}, which comes before it, has submitted tasks that are not listed"
     return ""
 
 
-async def forgotten_letters(node: NodeApi, batches: Iterable[TaskBatch]) -> set[TaskId]:
-    """Returns the dead letters that these tasks wait for, and that the ledger has forgotten. They block a task
-    whatever its ``if_fails`` is, because ``if_fails`` applies only to failures that the ledger knows."""
-    awaited = dict.fromkeys(look_before(node.ledger, batch).awaited for batch in batches if batch.after)
+def _before(ledger: Ledger, batch: TaskBatch, flows: dict[Flow, FlowState]) -> Before:
+    if (flow := flow_of(batch)) is None or flow not in flows:
+        return look_before(ledger, batch)
+    return before_as_walked(flows[flow], flow.if_fails, batch.ids)
+
+
+async def ask_log(node: NodeApi, batches: Iterable[TaskBatch]) -> FromLog:
+    dependents = [batch for batch in batches if batch.after]
+    flows = {
+        flow: await state_of_flow(node, flow) for flow in dict.fromkeys(map(flow_of, dependents)) if flow
+    }
+    awaited = dict.fromkeys(_before(node.ledger, batch, flows).awaited for batch in dependents)
     unknown = [each for each in awaited if each is not None and node.ledger.describe(each).state == "new"]
     found: set[TaskId] = set()
     for at in range(0, len(unknown), LOADED_AT_ONCE):
         found |= await node.with_log(partial(_dead_among, ids_of(unknown[at : at + LOADED_AT_ONCE])))
-    return found
+    return FromLog(found, flows)
 
 
 def _dead_among(ids: Ids, log: TaskLog) -> set[TaskId]:

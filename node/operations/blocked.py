@@ -4,6 +4,9 @@ Tasks that wait for others are in the store of delayed tasks, where the rows tha
 to each other (``when_executed``). Each look continues where the last look stopped, and reads one message for each
 awaited task. In a chain only the first waiting task counts as blocked, because the others wait for a task that is
 itself still waiting.
+
+What the dependent of a flow waits for is taken from the coordinator's last walk. Such a task may also wait for
+itself, through others. To find that takes long, so each look follows only a few of them.
 """
 
 from __future__ import annotations
@@ -25,6 +28,9 @@ from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.coordinator.flow_walk import before_as_walked
+from oncekeeper.node.coordinator.flows import Flows, flow_of
+from oncekeeper.node.operations.flow_states import ends_in_circle
 from oncekeeper.node.operations.lookup import state_in_log
 from oncekeeper.node.telemetry.stall import Stall
 from oncekeeper.raft.ledger.commands import Outcome
@@ -35,6 +41,7 @@ AWAITED = 500
 KNOWN_MAX = 100_000
 SCANNED = 50_000
 """To find a task, Kafka reads all waiting tasks. On average, one look may read this many."""
+FOLLOWED = 8
 _END_MS = 2 * WHEN_RESUMED_MS
 
 
@@ -55,8 +62,11 @@ class BlockedTasks:
         self._known: set[TaskId] = set()
         """Awaited tasks that were found in the log. The ledger will tell how they end."""
         self._credit = 0
+        self._followed: set[TaskId] = set()
+        """Awaited tasks of flows that have had their turn."""
+        self._to_follow = 0
 
-    async def look(self, node: LedgerAndLog, partitions: Sequence[int]) -> None:
+    async def look(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
         if partitions != self._partitions:
             self._partitions, self._from_ms, self.stalls = partitions, WHEN_EXECUTED_MS, {}
         if not partitions:
@@ -66,14 +76,22 @@ class BlockedTasks:
         found = {
             due_ms: stall for due_ms, stall in self.stalls.items() if not self._from_ms <= due_ms < next_ms
         }
+        self._to_follow = FOLLOWED
         for waiting in page:
-            if (stall := await self._stall(node, waiting)) is not None:
+            if (stall := await self._stall(node, waiting, flows)) is not None:
                 found[waiting.first.due_ms] = stall
         self.stalls, self._from_ms = found, next_ms if next_ms < _END_MS else WHEN_EXECUTED_MS
+        if (self._to_follow and next_ms >= _END_MS) or len(self._followed) >= KNOWN_MAX:
+            self._followed.clear()
 
-    async def _stall(self, node: LedgerAndLog, waiting: _Waiting) -> Stall | None:
+    async def _stall(self, node: LedgerAndLog, waiting: _Waiting, flows: Flows) -> Stall | None:
         first, batch, tasks = waiting
-        before = look_before(node.ledger, batch)
+        if (flow := flow_of(batch)) is None:
+            before, walked = look_before(node.ledger, batch), None
+        elif (walked := flows.state(flow)) is not None:
+            before = before_as_walked(walked, flow.if_fails, batch.ids)
+        else:
+            return self.stalls.get(first.due_ms)
         is_open = any(
             span.outcome in (Outcome.NEW, Outcome.EARLY) for span in node.ledger.classify(batch.ids)
         )
@@ -92,7 +110,13 @@ class BlockedTasks:
                 if len(self._known) >= KNOWN_MAX:
                     self._known.clear()
                 self._known.add(awaited)
-        if state not in ("dead", "cancelled", "unknown"):
+        if walked is not None and awaited == walked.unlisted:
+            state = "unlisted"
+        elif (
+            walked is not None and state in ("new", "waiting") and await self._is_circle(node, awaited, first)
+        ):
+            state = "circle"
+        if state not in ("dead", "cancelled", "unknown", "unlisted", "circle"):
             return None
         if when_executed(before.key, first.may_have_run) != first.due_ms:
             tasks = first.count  # the other rows need not have this task before them
@@ -100,6 +124,13 @@ class BlockedTasks:
         return Stall(
             state, tasks, (batch.handler,), (), task, f"Task {task} waits for task {id_text(awaited)}."
         )
+
+    async def _is_circle(self, node: LedgerAndLog, awaited: TaskId, row: Delayed) -> bool:
+        if awaited in self._followed or not self._to_follow:
+            return (stall := self.stalls.get(row.due_ms)) is not None and stall.cause == "circle"
+        self._followed.add(awaited)
+        self._to_follow -= 1
+        return await ends_in_circle(node, awaited)
 
 
 def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:

@@ -18,9 +18,17 @@ from typing import NamedTuple
 
 from oncekeeper.dedup.ids import Ids, united
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, delays_of, fetch_page, has_no_time
+from oncekeeper.log.delay_port import (
+    WHEN_RESUMED_MS,
+    Delayed,
+    delays_of,
+    fetch_page,
+    has_no_time,
+    waits_for_tasks,
+)
 from oncekeeper.log.port import Fetched, Item, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import parents_in
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.dependents import look_before
@@ -118,6 +126,7 @@ class _Alike(NamedTuple):
     is_early: bool
     after: Ids
     if_fails: str
+    waits_for_flow: bool
 
 
 class _Page(NamedTuple):
@@ -129,7 +138,9 @@ class _Page(NamedTuple):
 def _count(ledger: Ledger, census: Census, alike: _Alike, ids: Ids, seen: RunMap[bool]) -> None:
     """A task may be in the store and in the log, or twice in the log. Only its first copy counts."""
     waits_for = "queue" if ledger.paused(alike.queue) else ""
-    if len(alike.after):
+    if alike.waits_for_flow:
+        waits_for = "tasks"
+    elif len(alike.after):
         head = TaskBatch(queue="", handler="", ids=ids, bodies=(), after=alike.after, if_fails=alike.if_fails)
         waits_for = "tasks" if look_before(ledger, head).awaited is not None else waits_for
     at = 0
@@ -190,7 +201,9 @@ def _page(found: list[tuple[Delayed | None, Item]]) -> _Page:
         if isinstance(item, Fetched):
             batch = item.batch
             is_early = due_ms_of(batch, row) > now_ms
-            alike = _Alike(item.partition, batch.queue, is_early, batch.after, batch.if_fails)
+            # Only the owner of a flow's dependent knows whether it waits. If so, it soon gets such a row.
+            in_flow = row is not None and waits_for_tasks(row.due_ms) and bool(parents_in(batch.after))
+            alike = _Alike(item.partition, batch.queue, is_early, batch.after, batch.if_fails, in_flow)
             runs, keys = parts.setdefault(alike, ([], []))
             runs += batch.ids.runs
             keys += batch.ids.keys

@@ -13,20 +13,21 @@ from functools import partial
 import msgspec
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import TaskId, id_text, ids_of, run_texts
+from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.generation import generations_of
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, ResultLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.claimer import EXPIRED
-from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
 from oncekeeper.node.operations import why
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
+from oncekeeper.node.operations.flow_states import before_now
 from oncekeeper.node.operations.limits_of_task import limits_of
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
@@ -233,7 +234,7 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         submitted_ms=batch.submitted_ms if batch is not None else 0,
         submitted_by=batch.submitted_by if batch is not None else "",
         due_ms=due_ms,
-        after=tuple(run_texts(batch.after)) if batch is not None else (),
+        after=tuple(after_texts(batch.after)) if batch is not None else (),
         before=before,
         places=tuple(
             why.LogEntryRef(place.partition, place.offset, place.offset < committed.get(place.partition, 0))
@@ -274,16 +275,19 @@ def _perhaps_in_outbox(node: NodeApi, task_id: TaskId) -> str:
 
 async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
     """The task that a dependent waits for; None if it waits for none any more."""
-    awaited = look_before(node.ledger, batch).awaited
+    (awaited, _), flow = await before_now(node, batch)
     if awaited is None:
         return None
     state = await _state_now(node, awaited)
     if state == "dead" and batch.if_fails in ("run", "cancel"):
         state = "forgotten"  # if the ledger still knew it as dead, `if_fails` would have ended the wait
     first = await _first_of_chain(node, awaited) if state == "waiting" else awaited
+    head = (first, await _state_now(node, first)) if first != awaited else None
+    if flow is not None:
+        state = "unlisted" if awaited == flow.unlisted else state
+        return why.Awaited(awaited, state, flow.executed, flow.tasks, head, is_of_flow=True)
     spans = node.ledger.classify(batch.after)
     executed = sum(span.count for span in spans if span.outcome is Outcome.EXECUTED)
-    head = (first, await _state_now(node, first)) if first != awaited else None
     return why.Awaited(awaited, state, executed, len(batch.after), head)
 
 
@@ -299,11 +303,11 @@ async def _state_now(node: NodeApi, task_id: TaskId) -> str:
 
 async def _first_of_chain(node: NodeApi, task_id: TaskId) -> TaskId:
     """Follows ``after`` from a task to the one that waits for no other, for at most CHAIN_MAX tasks."""
-    for _ in range(CHAIN_MAX):
-        if state_of(node.ledger, task_id) != "waiting":
-            break
+    passed: set[TaskId] = set()  # with flows, tasks can wait for each other
+    while task_id not in passed and len(passed) < CHAIN_MAX and state_of(node.ledger, task_id) == "waiting":
+        passed.add(task_id)
         places = await node.with_log(partial(places_of, task_id=task_id))
-        before = look_before(node.ledger, places[0].batch).awaited if places else None
+        before = (await before_now(node, places[0].batch))[0].awaited if places else None
         if before is None:
             break
         task_id = before

@@ -22,7 +22,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi, faults_of, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, TaskFilter
 from oncekeeper.node.operations.attempts import attempts_and_silent, doubt_of, last_failure
-from oncekeeper.node.operations.before import blocked_by, forgotten_letters
+from oncekeeper.node.operations.before import FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.census import due_ms_of
 from oncekeeper.node.operations.delayed_tasks import stored_due_ms
 from oncekeeper.node.operations.lookup import ended_as, is_dead_since, state_in_log, state_of, true_due_ms
@@ -132,16 +132,16 @@ class _TextSearch:
         found = await node.with_log(partial(_look_up, hits, states, cursor))
         attempts, silent = await attempts_and_silent(node, list({hit.id for hit, _ in found}))
         self._silent |= silent
-        forgotten = await forgotten_letters(
+        from_log = await ask_log(
             node, (hit.batch for hit, _ in found if hit.batch and states[hit.id] in ("unknown", "waiting"))
         )
         for hit, stored in found:
-            row = await self._row(hit, stored, attempts[hit.id], forgotten)
+            row = await self._row(hit, stored, attempts[hit.id], from_log)
             if row is not None and len(self._rows) < self._wanted.limit:
                 self._rows.setdefault(row.id, row)
 
     async def _row(
-        self, hit: Hit, stored: _Stored, attempts: Sequence[Attempt], forgotten: set[TaskId]
+        self, hit: Hit, stored: _Stored, attempts: Sequence[Attempt], from_log: FromLog
     ) -> TaskRow | None:
         ledger, wanted, batch = self._node.ledger, self._wanted, hit.batch
         row = TaskRow(id_text(hit.id), state_of(ledger, hit.id, in_log=False))
@@ -165,7 +165,7 @@ class _TextSearch:
             due_ms = stored.due_ms or (due_ms_of(batch, None) if batch else 0)
             due_ms = true_due_ms(ledger, hit.id, 0 if has_no_time(due_ms) else due_ms)
             row.state, row.due = "delayed" if due_ms > wall_ms() else row.state, when(due_ms)
-            blocked = blocked_by(ledger, batch, forgotten) if batch and row.state == "waiting" else ""
+            blocked = blocked_by(ledger, batch, from_log) if batch and row.state == "waiting" else ""
         elif row.state == "running":
             row.attempt, row.node, row.started, row.ended = standing.attempt, standing.node, None, None
         elif row.state == "cancelled":

@@ -17,7 +17,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.history.model import Cursor
 from oncekeeper.node.operations.attempts import attempts_of, last_failure
-from oncekeeper.node.operations.before import blocked_by, forgotten_letters
+from oncekeeper.node.operations.before import FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.census import due_ms_of, open_states
 from oncekeeper.node.operations.delayed_tasks import (
     CURSOR,
@@ -103,10 +103,10 @@ async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
     found, following = await node.with_log(lambda log: delayed_page(log, until_ms, begin.after, rows_max))
     rows: list[tuple[Delayed, TaskRow]] = []
     cursor = begin
-    forgotten = await _forgotten(node, wanted, (item for _, item in found if isinstance(item, Fetched)))
+    from_log = await _from_log(node, wanted, (item for _, item in found if isinstance(item, Fetched)))
     for row, item in found:
         for at, task in (
-            _matching(node, wanted, item.batch, row, forgotten) if isinstance(item, Fetched) else ()
+            _matching(node, wanted, item.batch, row, from_log) if isinstance(item, Fetched) else ()
         ):
             if at < cursor.skip:
                 continue
@@ -140,20 +140,20 @@ def _is_before(other: Delayed | None, row: Delayed) -> bool:
     return other < row
 
 
-async def _forgotten(node: NodeApi, wanted: WantedTasks, found: Iterable[Fetched]) -> set[TaskId]:
-    """Returns ``forgotten_letters``, but only in a search for blocked tasks, because it must read the log."""
-    return await forgotten_letters(node, (item.batch for item in found if wanted.state == "blocked"))
+async def _from_log(node: NodeApi, wanted: WantedTasks, found: Iterable[Fetched]) -> FromLog:
+    """Returns ``ask_log``, but only in a search for blocked tasks, because it must read the log."""
+    return await ask_log(node, (item.batch for item in found if wanted.state == "blocked"))
 
 
 def _matching(
-    node: NodeApi, wanted: WantedTasks, batch: TaskBatch, row: Delayed | None, forgotten: set[TaskId]
+    node: NodeApi, wanted: WantedTasks, batch: TaskBatch, row: Delayed | None, from_log: FromLog
 ) -> Iterator[tuple[int, TaskRow]]:
     """Yields the wanted tasks of a batch, each with its position. ``row``: where the store has them, if it does."""
     if not (wanted.fits(batch.queue, batch.handler) and wanted.fits_time(batch.submitted_ms)):
         return
     if wanted.shown_as == "paused" and not node.ledger.paused(batch.queue):
         return
-    blocked = blocked_by(node.ledger, batch, forgotten) if wanted.state in ("waiting", "blocked") else ""
+    blocked = blocked_by(node.ledger, batch, from_log) if wanted.state in ("waiting", "blocked") else ""
     if wanted.state == "blocked" and not (blocked and wanted.fits_error(blocked)):
         return
     stored_ms, end = due_ms_of(batch, row), 0
@@ -181,11 +181,11 @@ async def _of_log(node: NodeApi, wanted: WantedTasks) -> Found:
     """Leaves out tasks that are in the store too, because the committed position has not passed them yet."""
     start = wanted.cursor()
     found, stored, following = await node.with_log(lambda log: _read_on(log, start))
-    forgotten = await _forgotten(node, wanted, found)
+    from_log = await _from_log(node, wanted, found)
     matching = (
         (Cursor(fetched.partition, fetched.base + at), task)
         for fetched in found
-        for at, task in _matching(node, wanted, fetched.batch, None, forgotten)
+        for at, task in _matching(node, wanted, fetched.batch, None, from_log)
         if not stored[fetched.partition].get(fetched.base + at)
     )
     rows: dict[Cursor, TaskRow] = {}

@@ -117,7 +117,7 @@ class StallWatch:
         views = self._coordinator.partition_views()
         try:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
-            await self._blocked.look(self._node, [view.partition for view in views])
+            await self._blocked.look(self._node, [view.partition for view in views], self._coordinator.flows)
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:
@@ -260,7 +260,7 @@ class StallWatch:
                 yield self._group((first.partition, first.offset), [first], SliceState.READY)
 
 
-_AT_ONCE = frozenset({"cancelled", "dead", "refused", "ttr"})
+_AT_ONCE = frozenset({"cancelled", "circle", "dead", "refused", "ttr", "unlisted"})
 """These causes are reported at once, because waiting cannot end them."""
 
 

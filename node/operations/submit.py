@@ -20,12 +20,14 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import KeyConflict
+from oncekeeper.log.children import ChildLog, lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
+from oncekeeper.submits.parent import as_child
 from oncekeeper.text.hints import IS_NEW, not_registered
 
 BLOCK_IDS = 4096
@@ -103,6 +105,8 @@ async def submit(
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     new, duplicates = _without_known(node, with_ids, in_log)
+    if len(new) < len(with_ids):
+        await _list_known(node, with_ids, {message.id for message in new})
     # Another request may have stored the same keys since we looked. Only the commit knows which was first.
     overtaken = await _append(node, new, ids) - sum(message.id in in_log for message in new)
     return Submitted(ids, min(len(ids), duplicates + max(0, overtaken)))
@@ -308,7 +312,7 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
     try:
         if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
             await node.with_log(partial(_check_large, batches_of(large)))
-        return await node.append(batches_of(messages)) or 0
+        return await node.append(_batches(node, messages)) or 0
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     except TooLarge as error:
@@ -322,6 +326,24 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
             unknown=True,
             ids=[id_text(task_id) for task_id in ids],
         ) from error
+
+
+def _batches(node: NodeApi, messages: Sequence[Message]) -> list[TaskBatch]:
+    """A handler whose client has only addresses names its task and its cluster. Then these are its children."""
+    return [
+        as_child(batch, node.identity.cluster_id) if " of cluster " in batch.submitted_by else batch
+        for batch in batches_of(messages)
+    ]
+
+
+async def _list_known(node: NodeApi, messages: Sequence[Message], new: set[TaskId | None]) -> None:
+    """Lists the children that are not stored again. They may still be running, and their parent's flow includes
+    them."""
+    if lists := lists_of(_batches(node, [message for message in messages if message.id not in new])):
+        try:
+            await node.write_log(lambda log: log.keep_lists(lists) if isinstance(log, ChildLog) else None)
+        except (Unsent, UnknownAppend) as error:
+            raise ApiError(503, f"nothing was stored: {error}", unknown=False) from error
 
 
 def _check_large(batches: Sequence[TaskBatch], log: TaskLog) -> None:

@@ -54,7 +54,7 @@ def shown_state(facts: Facts) -> str:
         return "retrying"
     # As in lists and counts, only the task right behind the failed one is blocked. Later ones are waiting.
     before = facts.before.state if facts.state == "waiting" and facts.before is not None else ""
-    if before in ("dead", "cancelled", "closed", "expired", "forgotten"):
+    if before in ("dead", "cancelled", "closed", "expired", "forgotten", "unlisted"):
         return "blocked"
     return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
 

@@ -40,11 +40,12 @@ class Awaited(msgspec.Struct, frozen=True):
     """A task that another one waits for, and how many of all tasks before that one are executed."""
 
     id: TaskId
-    state: str  # as it is shown to people, or "expired", or "forgotten"
+    state: str  # as it is shown to people, or "expired", "forgotten" or "unlisted"
     executed: int
     tasks: int
     first: tuple[TaskId, str] | None = None
     """If it waits for others itself: the task that the whole chain waits for, and its state."""
+    is_of_flow: bool = False
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -398,7 +399,7 @@ def limit_in_the_way(ledger: Ledger, queue: str, handler: str) -> str:
 
 
 def _is_one(after: Sequence[str]) -> bool:
-    return len(after) == 1 and "-" not in after[0]
+    return len(after) == 1 and after[0].isalnum()
 
 
 def waits_for(awaited: Awaited | None) -> str:
@@ -406,8 +407,9 @@ def waits_for(awaited: Awaited | None) -> str:
     if awaited is None:
         return ""
     name = id_text(awaited.id)
+    which = "known tasks of the flow" if awaited.is_of_flow else "tasks"
     of = (
-        f" ({awaited.executed:,} of the {awaited.tasks:,} tasks before it are executed)"
+        f" ({awaited.executed:,} of the {awaited.tasks:,} {which} before it are executed)"
         if awaited.tasks > 1
         else ""
     )
@@ -415,6 +417,11 @@ def waits_for(awaited: Awaited | None) -> str:
         return f"It is blocked: task {name} has expired{of}. {_AFTER_EXPIRY}"
     if awaited.state == "closed":
         return f"It is blocked: task {name} is a dead letter that was closed{of}. {_AFTER_CLOSING}"
+    if awaited.state == "unlisted":
+        return (
+            f"It is blocked: task {name} has submitted tasks, but the log has no list of them{of}. "
+            "Cancel it, and submit it without `with_children` when they have run."
+        )
     if awaited.state == "forgotten":
         return (
             f"It is blocked: task {name} became a dead letter so long ago that the ledger has forgotten it{of}. "

@@ -58,7 +58,7 @@ from oncekeeper.node.operations.submit import first_that_is
 from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
-from oncekeeper.submits.parent import parent_text
+from oncekeeper.submits.parent import as_child, parent_text
 from oncekeeper.text.cutting import cut
 
 SMALL_BYTES = 64 * 1024  # a larger call is parsed in a thread, and shares no commit
@@ -87,6 +87,7 @@ class LogForWorkers:
         is_small = len(raw) <= SMALL_BYTES
         call, batches = _parse(raw, who) if is_small else await asyncio.to_thread(_parse, raw, who)
         await self._check_ids(batches)
+        batches = [as_child(batch, self._node.identity.cluster_id) for batch in batches]
         try:
             return await self._carry_out(call, batches, queues, is_small)
         except KeyConflict as error:

@@ -40,6 +40,11 @@ class OutboxQuestions(Generic[W]):
                 return None
             return self._unknown("its database, or the worker that asks it, does not answer")
 
+    async def sure_look(self, timeout_s: float) -> OutboxLook | None:
+        """Like ``look``, but also answers "unknown" while no worker has told whether there is an outbox."""
+        found = await self.look(timeout_s)
+        return self._unknown("no worker is ready") if found is None and self._has_outbox is None else found
+
     def answered(self, worker: W | None, found: OutboxLook | None) -> None:
         if worker is not None and (answer := self._open(worker)) is not None:
             self._has_outbox = found is not None

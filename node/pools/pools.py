@@ -291,6 +291,11 @@ class WorkerPools:
         frozen = tuple(filter(None, map(Slot.frozen, self._supervisor.all)))
         return AtWork(frozenset(in_time.union(*behind)), overdue, lengthy, stopped, frozen)
 
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the workers are a program in another language, which has no outbox."""
+        return bool(self._settings.program)
+
     def _outbox_process(self) -> WorkerProcess | None:
         ready = (slot.process for slot in self._supervisor.slots["io"] if slot.ready)
         return None if self._settings.program else next(ready, None)

@@ -173,6 +173,12 @@ class Runners:
             return await self.remote.outbox.look(timeout_s)
         return await self._pools.outbox.look(timeout_s) if self._pools.handlers else None
 
+    async def sure_look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
+        """Like ``look_at_outbox``, but returns None only if a worker has said that there is no outbox."""
+        if self._config.app and self._pools.is_foreign:
+            return None
+        return await (self._pools if self._config.app else self.remote).outbox.sure_look(timeout_s)
+
     def stop_task(self, task_id: TaskId) -> None:
         self._pools.stop_task(task_id)
         self.remote.stop_task(task_id)

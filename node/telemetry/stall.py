@@ -79,6 +79,11 @@ CAUSES: Final = {
         "Tasks wait for a task that nobody knows",
         "It was never committed, or ended too long ago. Cancel them; if it has run, submit them without `after`.",
     ),
+    "unlisted": Advice(
+        "Tasks wait for a flow whose tasks are not all known",
+        "An older release ran it. Cancel them, and submit them without `with_children` when the flow is over.",
+    ),
+    "circle": Advice("Tasks wait for each other", "One of them waits for a flow with the others. Cancel it."),
     "cancelled": Advice(
         "Tasks wait for a task that was cancelled, or has expired",
         "Cancel them, or retry it if it has not expired or been closed.",

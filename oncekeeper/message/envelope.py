@@ -27,11 +27,10 @@ from oncekeeper.dedup.ids import (
     ids_of,
     keyed_id,
     parse_id,
-    parse_runs,
-    run_texts,
 )
 from oncekeeper.dedup.value_rules import RULE_CHARS_MAX, parse_rule
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep, split_objects
 from oncekeeper.text.cutting import cut, quoted
 
@@ -43,8 +42,9 @@ OPTIONS_BYTES_MAX = 1 << 20
 SUBMITTED_BY_CHARS_MAX = 1000
 KEY_TEXT_BYTES_MAX = 512
 TTR_MS_MAX = 7 * 24 * 3600 * 1000
-MESSAGE_VERSION = 3
-"""The newest version. It has the field ``priority``, which we read but never write: see _PRIORITY_FOLLOWS."""
+MESSAGE_VERSION = 4
+"""The newest version. We write it only if ``after`` names flows (flows.py), so that older programs refuse the task.
+Version 3 has the field ``priority``, which we read but never write: see _PRIORITY_FOLLOWS."""
 _AFTER_VERSION = 2
 """We write messages with ``after`` in this version, all others in version 1. A program that knows only version 1
 would ignore ``after`` and start such a task too early. So it refuses the message instead."""
@@ -464,14 +464,14 @@ def _parse_after(texts: list[str] | msgspec.UnsetType | None) -> Ids:
     if not texts:
         return NO_IDS
     try:
-        return check_number_after(parse_runs(texts))
+        return check_number_after(parse_after(texts))
     except ValueError as error:
         raise InvalidTask("after", str(error)) from None
 
 
 def check_number_after(after: Ids) -> Ids:
     """Returns the same ids. Raises InvalidTask if they are too many for a message."""
-    parts = len(after.runs) + len(after.keys)
+    parts = len(after_texts(after)) if parents_in(after) else len(after.runs) + len(after.keys)
     if parts > AFTER_MAX:
         rule = f"must have at most {AFTER_MAX} ids, not {parts}; any number of neighbours counts as one"
         raise InvalidTask("after", f"{rule}, unless they have keys")
@@ -617,7 +617,7 @@ def _header(batch: TaskBatch) -> _Header:
     if batch.tracestate:
         by += _STATE_FOLLOWS + batch.tracestate
     return _Header(
-        v=_AFTER_VERSION if batch.after else 1,
+        v=(MESSAGE_VERSION if parents_in(batch.after) else _AFTER_VERSION) if batch.after else 1,
         queue=batch.queue,
         handler=batch.handler,
         due=time_text(batch.due_ms),
@@ -627,7 +627,7 @@ def _header(batch: TaskBatch) -> _Header:
         traceparent=batch.traceparent or None,
         submitted=time_text(batch.submitted_ms),
         submitted_by=by or None,
-        after=run_texts(batch.after) if batch.after else msgspec.UNSET,
+        after=after_texts(batch.after) if batch.after else msgspec.UNSET,
         if_fails=batch.if_fails or msgspec.UNSET,
     )
 

@@ -175,9 +175,11 @@ class DatabaseOutbox:
         try:
             for table in self._tables:
                 found += table.look()
+            numbers = tuple(table.numbers() for table in self._tables)
         except Exception as error:  # noqa: BLE001 - whatever the driver raises, the node shows it
             return OutboxLook(trouble=first_line(str(error)), is_unknown=True)
-        return OutboxLook(tuple(found), first_line(max((each.trouble for each in self._tables), default="")))
+        trouble = first_line(max((each.trouble for each in self._tables), default=""))
+        return OutboxLook(tuple(found), trouble, numbers=numbers)
 
     def refusal(self, handler: str, queue: str, key: str, body: str) -> str | None:
         """Returns why the cluster has refused this task; "" while its row waits; None if it has no row."""

@@ -31,6 +31,15 @@ class OutboxLook(msgspec.Struct, frozen=True):
     """The error that keeps rows from being moved or read."""
     is_unknown: bool = False
     """Whether the table could not be read. Then it may have rows."""
+    numbers: tuple[tuple[int, int] | None, ...] = ()
+    """For each table: the lowest and the highest number of the rows that wait to be moved; None: there are none."""
+
+    def has_passed(self, earlier: OutboxLook) -> bool:
+        """Whether all rows that waited at an earlier look are gone."""
+        if len(self.numbers) != len(earlier.numbers):  # the application has changed
+            return not any(self.numbers)
+        pairs = zip(earlier.numbers, self.numbers, strict=True)
+        return all(then is None or now is None or now[0] > then[1] for then, now in pairs)
 
     @property
     def is_empty(self) -> bool:

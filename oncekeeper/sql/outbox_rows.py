@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id, parse_runs, run_texts
+from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.envelope import (
     THENS,
@@ -25,8 +25,9 @@ from oncekeeper.message.envelope import (
     encode_batch,
     explain,
 )
+from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.submits.owned import Submit, SubmitRoute
-from oncekeeper.submits.parent import moving_rows
+from oncekeeper.submits.parent import as_child, moving_rows
 from oncekeeper.text.cutting import quoted
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ DEPENDENT = "+after"
 """Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``, a
 priority or a parent. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older
 releases, which would start such a task too early, leave its row to newer ones."""
+FLOW = "+flow" + DEPENDENT
+"""Stands in its place if the task waits for a flow. Older releases leave such a row, too."""
 GROUP = "+group"
 """Follows the application's name in the rows of tasks that have their ids already, and no keys: a large group
 that a handler has submitted. Their ``body`` is a batch as the log has it, and their ``task_key`` the id of the
@@ -92,8 +95,8 @@ def row_of(
     values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
     if after or submitted_ms or tracestate or priority is not None or parent:
         body = msgspec.Raw(values["body"].encode())
-        dependent = Dependent(run_texts(after), if_fails, body, submitted_ms, tracestate, priority, parent)
-        values["app"] += DEPENDENT
+        dependent = Dependent(after_texts(after), if_fails, body, submitted_ms, tracestate, priority, parent)
+        values["app"] += FLOW if parents_in(after) else DEPENDENT
         values["body"] = msgspec.json.encode(dependent).decode()
     return values
 
@@ -119,7 +122,7 @@ def _store_group(client: Client, row: StoredRow) -> None:
     """Raises InvalidTask."""
     if row.task_key != client.cluster_id:
         raise InvalidTask("task_key", "names another cluster, and here the same ids are other tasks")
-    batch = decode_batch(str(row.body).encode())
+    batch = as_child(decode_batch(str(row.body).encode()), client.cluster_id)
     client.put_submits([Submit(client, [batch], [])], SubmitRoute())
 
 
@@ -190,7 +193,7 @@ def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
         priority, parent = None, ""
         if found.app.endswith(DEPENDENT):
             dependent = msgspec.json.decode(body, type=Dependent)
-            body, after, if_fails = bytes(dependent.body), parse_runs(dependent.after), dependent.if_fails
+            body, after, if_fails = bytes(dependent.body), parse_after(dependent.after), dependent.if_fails
             submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
             tracestate, priority, parent = dependent.tracestate, dependent.priority, dependent.parent
     except UNDECODABLE as error:

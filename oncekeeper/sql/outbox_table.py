@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from oncekeeper.host.systems import try_lock, unlock
 from oncekeeper.sql.database import Execute, UserDatabase
 from oncekeeper.sql.outbox_look import LOOKED_AT, OutboxRows, first_line
-from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, GROUP, StoredRow, store_rows
+from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, FLOW, GROUP, StoredRow, store_rows
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client
@@ -38,7 +38,7 @@ def _insert(columns: Sequence[str]) -> str:
 
 
 _ALL = _names(StoredRow._fields)
-_WANTED = "app IN (:plain, :dependent, :group) AND (refused IS NULL OR refused LIKE :old)"
+_WANTED = "app IN (:plain, :dependent, :flow, :group) AND (refused IS NULL OR refused LIKE :old)"
 _TAKE = f"""
     DELETE FROM {TABLE} WHERE number IN (
       SELECT number FROM (
@@ -51,6 +51,8 @@ _EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND t
 _PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
 _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
 _OLDEST = f"SELECT number, app, handler, task_key, refused FROM {TABLE} ORDER BY number LIMIT {LOOKED_AT}"
+_END = f"(SELECT number FROM {TABLE} WHERE {_WANTED} ORDER BY number {{}} LIMIT 1)"
+_ENDS = f"SELECT {_END.format('ASC')}, {_END.format('DESC')}"
 _ALIKE = f"SELECT body, refused FROM {TABLE} WHERE task_key = :key AND queue = :queue AND handler = :handler"
 
 _log = logging.getLogger("oncekeeper.outbox")
@@ -71,7 +73,7 @@ class OutboxTable:
         """After an error: when to try again, by the monotonic clock."""
         self._app = app
         self._handlers = handlers
-        names = {"plain": app, "dependent": app + DEPENDENT, "group": app + GROUP}
+        names = {"plain": app, "dependent": app + DEPENDENT, "flow": app + FLOW, "group": app + GROUP}
         self._wanted = names | {"old": f"%{OLD_SIZE_REFUSAL}%"}
 
     def move(self, client: Client) -> int:
@@ -120,13 +122,18 @@ class OutboxTable:
     def look(self) -> Iterator[OutboxRows]:
         alike: dict[tuple[str, bool], list[tuple[int, str, str, str]]] = {}
         for number, app, handler, key, refused in self.database.read(_OLDEST, {}):
-            app = app.removesuffix(DEPENDENT).removesuffix(GROUP)
+            app = app.removesuffix(FLOW).removesuffix(DEPENDENT).removesuffix(GROUP)
             alike.setdefault((app, refused is not None), []).append((number, handler, key, refused))
         for (app, is_refused), some in alike.items():
             (number, handler, key, refused), is_ours = some[0], app == self._app
             if is_ours or not is_refused:  # another application's cluster reports its own refused rows
                 why = first_line(f"{handler}: {refused}") if is_refused else ""
                 yield OutboxRows(app, len(some), f"{number} {zlib.crc32(key.encode())}", is_ours, why)
+
+    def numbers(self) -> tuple[int, int] | None:
+        """Returns the lowest and the highest number of the rows that wait to be moved."""
+        ((lowest, highest),) = self.database.read(_ENDS, self._wanted)
+        return None if lowest is None else (lowest, highest)
 
     def refusals(self, handler: str, queue: str, key: str, body: str) -> list[str]:
         """Returns why the cluster has refused each row of this task; "" for a row that waits."""

@@ -22,10 +22,11 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.dedup.ids import MixedIds
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import FlowIds
 
-GREETING: Final = b"oncekeeper writer 2"
+GREETING: Final = b"oncekeeper writer 3"
 """Has the version of this protocol. A program that expects another one writes to the log by itself."""
 PACKET_BYTES_MAX: Final = 96 << 10
 """The largest request. It is well below the default size of a socket's buffer."""
@@ -39,7 +40,8 @@ _NO_USER: Final = 65534  # stands for all users that have no number in our user 
 
 
 class _SentBatch(TaskBatch, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    after: MixedIds = MixedIds()  # else the order of the ids would be lost
+    after: FlowIds = FlowIds()  # else the order of the ids, and the flows, would be lost
+    parent: TaskId | None = None  # as in ChildBatch
 
 
 class WriterAnswer(msgspec.Struct, frozen=True, array_like=True):

@@ -26,6 +26,7 @@ import msgspec
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.errors import LogUnusable, SubmitFailed
+from oncekeeper.log.children import LISTED_MARK, child_of
 from oncekeeper.log.port import RecordName, ResultLog, ReturnMark, SubmitNote, TaskLog, TaskResult
 from oncekeeper.message.envelope import TaskBatch, decode_batch, encode_batch
 from oncekeeper.message.formats import too_new
@@ -83,7 +84,7 @@ def mark_of(task_id: TaskId, handler: str, home: str = "", fence: int = 0, notes
     ``home``: the id of the cluster that runs the task, if the mark is for the log of another cluster. That cluster
     has other tasks with the same ids."""
     name = RecordName("returned", task_id, fence, home=home)
-    text = b'"%b"' % os.urandom(8).hex().encode()
+    text = b'%b%b"' % (LISTED_MARK, os.urandom(8).hex().encode())
     return ReturnMark(name.id, handler, text, note_ids(task_id, fence, notes), name)
 
 
@@ -114,7 +115,8 @@ def note_of(task: CurrentTask, number: int, batches: Sequence[TaskBatch]) -> Tas
 def noted(log: ResultLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
     """Returns what the handler of a task has submitted when it ran under this fence."""
     texts = (text for _, text in _notes(log, task_id, fence))
-    return [decode_batch(raw) for text in texts for raw in msgspec.json.decode(text, type=list[msgspec.Raw])]
+    rows = (raw for text in texts for raw in msgspec.json.decode(text, type=list[msgspec.Raw]))
+    return [child_of(task_id, decode_batch(raw)) for raw in rows]
 
 
 def erase_notes(log: ResultLog, task: CurrentTask) -> None:

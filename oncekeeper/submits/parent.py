@@ -1,7 +1,8 @@
 """Names the *parent* of a task: the task whose handler has submitted it.
 
 The name stands at the start of ``submitted_by``, as in "task 17 on web1:812 gunicorn". Every release keeps that
-text, and it costs no further write. It is only for people: any submitter can write any text there.
+text, and it costs no further write. Any submitter can write any text there, so no node reads it from the log to
+decide anything. It only tells the program that stores new tasks whose children they are (``as_child``).
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from contextvars import ContextVar
 
 from oncekeeper.context import attempt_of, running_task
 from oncekeeper.dedup.ids import TaskId, parse_id
+from oncekeeper.log.children import child_of
+from oncekeeper.message.envelope import TaskBatch
 
 OUTBOX = "the outbox"
 """Stands in place of the parent if a row of the outbox has none."""
@@ -63,6 +66,11 @@ def parent_of(submitted_by: str, cluster_id: str) -> TaskId | None:
         return parse_id(match[1])
     except ValueError:
         return None
+
+
+def as_child(batch: TaskBatch, cluster_id: str) -> TaskBatch:
+    """Returns new tasks so that the log of this cluster lists them as children, if they have a parent there."""
+    return child_of(parent_of(batch.submitted_by, cluster_id), batch)
 
 
 def hides_parent(submitted_by: str) -> bool:

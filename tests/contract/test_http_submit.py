@@ -86,7 +86,7 @@ async def test_a_task_that_names_no_queue_goes_to_its_handlers_own(node: FakeNod
     (TASK | {"queue": "a b"}, "queue", "must match"),
     (TASK | {"due": "tomorrow"}, "due", "ISO 8601"),
     (TASK | {"traceparent": "x"}, "traceparent", "W3C"),
-    (TASK | {"v": 4}, "v", "understands 1"),
+    (TASK | {"v": 5}, "v", "understands 1"),
     (TASK | {"after": ["99999"]}, "after", "99999 was never given out"),
     (TASK | {"after": ["k" + "1" * 32]}, "after", "is no task"),
     (TASK | {"if_fails": "run"}, "if_fails", "needs after"),

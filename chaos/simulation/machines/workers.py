@@ -30,7 +30,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
-from oncekeeper.worker.frames import Down, Job, ReportFrame, Stop, WorkerHello
+from oncekeeper.worker.frames import Down, Job, LookAtOutbox, OutboxSeen, ReportFrame, Stop, WorkerHello
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
 from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from oncekeeper.worker.work_journal import State
@@ -144,6 +144,8 @@ class SimulatedWorker(MachineProcess):
     def take(self, message: Down) -> None:
         if isinstance(message, Stop):
             self.leaving = True
+        elif isinstance(message, LookAtOutbox):
+            self._say(OutboxSeen(None))
         elif isinstance(message, Job):  # simulated workers ignore messages that cancel coroutines
             self.tasks.extend((message, position) for position in range(len(message.work.bodies)))
         self._next()

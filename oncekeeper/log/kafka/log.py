@@ -17,6 +17,7 @@ Kafka cannot do everything that the embedded log can:
 
 from __future__ import annotations
 
+import logging
 import random
 import re
 import time
@@ -27,8 +28,9 @@ from attrs import define, field
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.children import lists_of
 from oncekeeper.log.generation import Generation
-from oncekeeper.log.kafka.admin import Admin, Place
+from oncekeeper.log.kafka.admin import Admin, Forbidden, Place
 from oncekeeper.log.kafka.delay_follower import DelayFollower
 from oncekeeper.log.kafka.delays import KafkaDelays
 from oncekeeper.log.kafka.generation import GenerationRecords
@@ -67,6 +69,9 @@ from oncekeeper.message.envelope import SMALL_BODY_BYTES, TaskBatch
 FIND_RECORDS_MAX = 2_000_000
 FIND_S = 10.0
 _RESULT = "result"
+_NO_LISTS_S = 10.0  # how often a process asks for the topic of results that it may not create
+
+_log = logging.getLogger("oncekeeper.kafka")
 
 
 def open_kafka(
@@ -126,6 +131,7 @@ class KafkaLog:
     """The store of delayed tasks; None until ``keep_delayed`` was called."""
     _a_reader: Reader | None = field(default=None, init=False)
     _results: tuple[ParkedTopics, Sender] | None = field(default=None, init=False)
+    _no_lists_until: float = field(default=0.0, init=False)
     _turns: dict[str, Turns] = field(factory=dict, init=False)
     """By the name of the topic."""
     _all_read_large: bool = field(default=False, init=False)
@@ -181,7 +187,7 @@ class KafkaLog:
                 pieces += self._cut([batch for batch in batches if batch.queue == queue], topic)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
-        return self._append(pieces)
+        return self._append(pieces, lists_of(batches))
 
     def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
         """Like ``append``, but stores each batch as a whole in the given partition."""
@@ -194,7 +200,9 @@ class KafkaLog:
             raise Unsent(str(error)) from error
         return self._append(pieces)
 
-    def _append(self, pieces: Sequence[tuple[Topic, int, TaskBatch]]) -> list[Appended]:
+    def _append(
+        self, pieces: Sequence[tuple[Topic, int, TaskBatch]], lists: Sequence[TaskResult] = ()
+    ) -> list[Appended]:
         if not pieces:
             return []
         limit = min(self._limit(topic) for topic in (self._topics.default, *(piece[0] for piece in pieces)))
@@ -202,6 +210,8 @@ class KafkaLog:
         try:
             for topic, _, piece in pieces:
                 self._check_size(piece, [topic])
+            if lists:
+                self._list_first(lists)
             self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
@@ -552,6 +562,37 @@ class KafkaLog:
 
     def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
         return results_of(each for each in self._kept().find(ids) if each.at_ms < before_ms)
+
+    def keep_lists(self, lists: Sequence[TaskResult]) -> None:
+        self.keep_results(lists)
+
+    def _list_first(self, lists: Sequence[TaskResult]) -> None:
+        """Stores lists of children, before the children. Raises Unsent or LogUnusable.
+
+        Handlers must be able to submit without the topic of results. Nodes cannot read lists then, so tasks after
+        flows wait."""
+        if time.monotonic() < self._no_lists_until:
+            return
+        try:
+            self._kept()
+        except Forbidden as error:
+            if not self._no_lists_until:
+                _log.warning("no task can wait for a flow until a person has created this topic: %s", error)
+            self._no_lists_until = time.monotonic() + _NO_LISTS_S
+            return
+        try:
+            self.keep_lists(lists)
+        except UnknownAppend as error:
+            raise Unsent(str(error)) from error  # the tasks were not sent
+
+    def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
+        # A list that was stored again has several records, of which the newest comes last.
+        found = {(each.id, each.message): each for each in self._kept().find(ids, also_older=True)}.values()
+        return [
+            TaskResult(each.id, each.reason, each.message)
+            for each in found
+            if not 0 < before_ms <= each.at_ms
+        ]
 
     def _kept(self) -> ParkedTopics:
         """Returns the store of results, which keeps them like parked tasks. It is made at the first use."""

@@ -160,17 +160,16 @@ class ParkedTopics:
 
         return self._with_index(ask)
 
-    def find(self, ids: Ids) -> list[ParkedTask]:
+    def find(self, ids: Ids, also_older: bool = False) -> list[ParkedTask]:
+        rest = f"{'' if also_older else _YOUNGEST} ORDER BY id, kind, offset"
         columns = "SELECT kind, id, message, reason, at_ms FROM alive a WHERE id"
 
         def ask(database: sqlite3.Connection) -> list[ParkedTask]:
             rows: list[tuple[Any, ...]] = []
             for start, count in ids.runs:
-                rows += database.execute(
-                    f"{columns} BETWEEN ? AND ?{_YOUNGEST} ORDER BY id, kind", (start, start + count - 1)
-                )
+                rows += database.execute(f"{columns} BETWEEN ? AND ?{rest}", (start, start + count - 1))
             for key in ids.keys:
-                rows += database.execute(f"{columns} = ?{_YOUNGEST} ORDER BY kind", (key,))
+                rows += database.execute(f"{columns} = ?{rest}", (key,))
             return [open_parked(self._ring, ParkedTask(*row)) for row in rows]
 
         return self._with_index(ask)

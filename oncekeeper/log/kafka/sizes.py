@@ -11,6 +11,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyRing
 from oncekeeper.log.kafka.records import messages
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import parents_in
 
 RECORD_BYTES = 128
 """The most that Kafka adds to a record and its batch."""
@@ -25,7 +26,9 @@ SMALL_BODY_BYTES as a broken record, and keep only its beginning."""
 
 def options_bytes(batch: TaskBatch) -> int:
     """Returns the most that a record of this batch has beside its body."""
-    return 8192 + 6 * len(batch.submitted_by) + 42 * (len(batch.after.runs) + len(batch.after.keys))
+    after, parents = batch.after, parents_in(batch.after)
+    named = 42 * (len(after.runs) + len(after.keys)) + 56 * (len(parents.runs) + len(parents.keys))
+    return 8192 + 6 * len(batch.submitted_by) + named
 
 
 def largest(batch: TaskBatch, ring: KeyRing) -> tuple[TaskId, int]:

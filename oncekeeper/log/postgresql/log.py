@@ -195,6 +195,10 @@ class PostgresLog(TableLog):
             return super()._append(batches, only_new)
         except _Reconnect:
             return super()._append(batches, only_new)
+        except Unsent as error:
+            if not isinstance(error.__cause__, psycopg.errors.UniqueViolation):
+                raise
+            return super()._append(batches, only_new)  # another process took the place of a list of children
 
     def commit(self, positions: Mapping[int, int]) -> None:
         """Moves committed positions forwards. Clients that append to these partitions must wait meanwhile, so this

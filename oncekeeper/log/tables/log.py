@@ -10,7 +10,8 @@
 - With encryption, ``message`` is sealed (oncekeeper/encryption/keyring.py), also in ``aside``. The columns beside
 it are not.
 - ``aside`` also has the results that tasks after them need. Their places are below 0, the newest one is the lowest.
-  So a search for parked tasks need not read them, and the tables need no new format.
+  So a search for parked tasks need not read them, and the tables need no new format. The lists of
+  children (oncekeeper/log/children.py) are among them.
 
 The statements are written as SQLite takes them, with ``?`` for each value, and PostgreSQL understands the rest.
 Nothing is cached between two calls, because other processes write to the log, too.
@@ -30,6 +31,7 @@ import google_crc32c
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.encryption.keyring import KEY_NAMED_BYTES, NO_KEYS, KeyMissing, KeyRing
 from oncekeeper.errors import InvalidTask
+from oncekeeper.log.children import list_name, lists_of
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Database, Row
 from oncekeeper.log.generation import Generation, decode_generation, encode_generation
 from oncekeeper.log.keys import known_keys
@@ -73,6 +75,7 @@ _KEEP_FIRST = (
     "INSERT INTO aside (place, id, kind, message, reason, at_ms) VALUES (?, ?, ?, ?, ?, ?)"
     " ON CONFLICT (id, kind) DO NOTHING"
 )
+_KEEP_AGAIN = _KEEP_FIRST.replace("NOTHING", "UPDATE SET place = excluded.place, at_ms = excluded.at_ms")
 _SWAP_GENERATION = (
     "INSERT INTO meta VALUES ('generation', ?)"
     " ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE meta.value = ?"
@@ -163,8 +166,10 @@ class TableLog:
         pieces = self._assigned(batches)
         if not pieces:
             return [], set()
+        lists = lists_of(batches)
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
+            self._put_lists(database, lists)
             if not only_new or not any(batch.ids.keys or batch.due_ms for batch in batches):
                 return self._put(database, pieces, standing), set()
             # Look for the keys only after locking the partitions, so that the second of two simultaneous submits
@@ -182,13 +187,14 @@ class TableLog:
 
     def append_once(self, batches: Sequence[TaskBatch], mark: ReturnMark) -> list[Appended] | None:
         row = self._parked_row(ParkedTask(_RESULT, mark.id, mark.text, mark.handler, self._clock_ms()))
-        pieces = self._assigned(batches)
+        pieces, lists = self._assigned(batches), lists_of(batches)
         with self._write(alone=False) as database:
             standing = self._standing(database, self._to_lock(pieces))
             database.executemany(_KEEP_FIRST, [(self._below_results(), *row)])
             ((text,),) = self._rows("SELECT message FROM aside WHERE id = ? AND kind = ?", row[:2])
             if text != mark.text:
                 return None
+            self._put_lists(database, lists)
             database.executemany(
                 "DELETE FROM aside WHERE id = ? AND kind = ?",
                 [(self._parked_id(each), _RESULT) for each in mark.replaces],
@@ -535,6 +541,28 @@ class TableLog:
 
     def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
         return results_of(each for each in self._find_aside(ids, "place < 0") if each.at_ms < before_ms)
+
+    def keep_lists(self, lists: Sequence[TaskResult]) -> None:
+        with self._write(alone=False) as database:
+            self._standing(database, (self._turns.turn,))  # as in ``keep_results``
+            self._put_lists(database, lists)
+
+    def _put_lists(self, database: Database, lists: Sequence[TaskResult]) -> None:
+        """Called inside of a transaction. The lists have only ids, so they are not sealed."""
+        if lists:
+            first, now_ms = self._below_results(), self._clock_ms()
+            tasks = [ParkedTask(list_name(each), each.id, each.text, each.handler, now_ms) for each in lists]
+            database.executemany(
+                _KEEP_AGAIN, [(first - at, *self._parked_row(task)) for at, task in enumerate(tasks)]
+            )
+
+    def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
+        found = self._find_stored(ids, f"place < 0 AND kind <> '{_RESULT}'")
+        return [
+            TaskResult(each.id, each.reason, each.message)
+            for each in found
+            if not 0 < before_ms <= each.at_ms
+        ]
 
     def _drop_results(self, before_ms: int) -> None:
         """Deletes the results that were stored before this time."""

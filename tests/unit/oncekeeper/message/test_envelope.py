@@ -167,7 +167,7 @@ def test_a_key_makes_the_id() -> None:
 
 
 BAD: list[tuple[dict[str, Any], str, str]] = [
-    ({"v": 4}, "v", "understands 1 to 3, not 4"),
+    ({"v": 5}, "v", "understands 1 to 4, not 5"),
     ({"priority": 101}, "priority", "from -100 to 100, not 101"),
     ({"priority": "high"}, "priority", "expected int"),
     ({"after": ["x"]}, "after", "must be decimal digits"),

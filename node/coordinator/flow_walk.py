@@ -1,0 +1,261 @@
+"""Finds the task that keeps a flow from being over (``after=parent.with_children``; pure).
+
+    open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
+
+All children of a task are listed by the time it ends, or are rows of the outbox. So the caller first sees the end
+in the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children.
+"Executed" is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
+
+A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: it may
+have submitted tasks at once before it failed.
+
+A task in a flow may itself wait for that flow, as may the tasks after it. Such tasks are *inner* ones. They do not
+wait for each other, because none of them could ever start. Dependents outside of the flow do wait for them.
+
+A round stops early when it has found enough open tasks. Only a *full* round looks at all of them, and so finds
+every failure. So the end of one task costs little, however large the flow is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from oncekeeper.dedup.claims import cut
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, united
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.log.children import Children, Listed
+from oncekeeper.message.flows import parents_in
+from oncekeeper.raft.ledger.commands import Outcome
+from oncekeeper.raft.ledger.reads import LedgerReads
+
+STEP_IDS = 1_024
+"""How many tasks one step looks at. Between two steps the event loop does other work."""
+FAILED = (Outcome.DEAD, Outcome.CANCELLED)
+
+
+class Flow(NamedTuple):
+    """What some dependents wait for."""
+
+    after: Ids
+    if_fails: str
+
+
+class FlowState(NamedTuple):
+    """What a round has found."""
+
+    unended: TaskId | None = None
+    """A task that has neither been executed nor failed, and is no inner one."""
+    failed: Ids = NO_IDS
+    unlisted: TaskId | None = None
+    """A task whose children nobody knows."""
+    inner: Ids = NO_IDS
+    """The inner tasks that have not ended."""
+    inner_failed: Ids = NO_IDS
+    executed: int = 0
+    tasks: int = 0
+    """How many tasks of the flow are known so far."""
+
+
+Round = Generator[Ids, Children, FlowState]
+"""Yields tasks, perhaps none, and must be sent their children."""
+
+
+class FlowWalk:
+    def __init__(self, flow: Flow) -> None:
+        self._reads_failed = flow.if_fails == "run"
+        self._parents = _IdSet(parents_in(flow.after))
+        self._seen = _IdSet(NO_IDS)  # keys can make a task its own descendant
+        self._inner = _IdSet(NO_IDS)
+        self._open: list[Ids] = []
+        self._inner_open: list[Ids] = []
+        self._inner_failed: list[Ids] = []
+        self._failed: list[Ids] = []
+        self._unlisted: TaskId | None = None
+        self._tasks = self._executed = 0
+        self._add(parents_in(flow.after), self._open)
+        self._plain = self._parents.others(flow.after)
+        """The tasks before the dependent whose children do not count."""
+
+    def round(self, ledger: LedgerReads, is_full: bool) -> Round:
+        """Goes on as far as the ledger allows. If the caller gives up a round, it must give up the walk."""
+        inner, failed_before = self._inner_open + self._inner_failed, self._failed
+        self._inner_open, self._inner_failed, self._failed = [], [], []
+        while failed_before:
+            ended, failed, rest = _by_end(ledger, _take(failed_before))
+            self._failed += filter(None, (failed,))
+            self._open += filter(None, (ended, rest))
+            yield NO_IDS
+        unended: list[Ids] = []
+        found = read = 0
+        while True:
+            if inner:
+                ended, failed, rest = _by_end(ledger, _take(inner))
+                self._inner_failed += filter(None, (failed,))
+                self._inner_open += filter(None, (rest,))
+                wanted = _union((ended, failed)) if self._reads_failed else ended
+            elif self._open and (is_full or found < STEP_IDS):
+                ended, failed, rest = _by_end(ledger, _take(self._open))
+                self._failed += filter(None, (failed,))
+                unended += filter(None, (rest,))
+                wanted, found = ended, found + len(rest)
+            elif self._reads_failed and not unended and read < len(self._failed):
+                ended, wanted, read = NO_IDS, self._failed[read], read + 1
+            else:
+                break
+            self._executed += len(ended)
+            self._take_in((yield wanted), inner)
+        self._open += reversed(unended)
+        return self._state(ledger)
+
+    def _state(self, ledger: LedgerReads) -> FlowState:
+        ended, failed, rest = _by_end(ledger, self._plain)
+        return FlowState(
+            last_of(self._open[-1] if self._open else rest),
+            _union((*self._failed, failed)),
+            self._unlisted,
+            _union(self._inner_open),
+            _union(self._inner_failed),
+            self._executed + len(self._seen.others(ended)),
+            self._tasks + len(self._seen.others(self._plain)),
+        )
+
+    def _take_in(self, children: Children, inner: list[Ids]) -> None:
+        self._unlisted = next(iter(children.unlisted), self._unlisted)
+        rest = list(children.listed)
+        while found := [each for each in rest if self._is_inner(each)]:
+            rest = [each for each in rest if not self._is_inner(each)]
+            self._inner.add(ids := _union(each.ids for each in found))
+            self._add(ids, inner)
+        self._add(_union(each.ids for each in rest), self._open)
+
+    def _is_inner(self, listed: Listed) -> bool:
+        return self._parents.has_any(parents_in(listed.after)) or self._inner.has_any(listed.after)
+
+    def _add(self, ids: Ids, to: list[Ids]) -> None:
+        if new := self._seen.others(ids):
+            self._seen.add(new)
+            self._tasks += len(new)
+            to += _in_steps(new)
+
+
+class FlowTasks:
+    """Gives out each task of some flows once, whatever its state is. The caller adds their children."""
+
+    def __init__(self, parents: Ids) -> None:
+        self._seen = _IdSet(parents)
+        self._rest = list(_in_steps(parents))
+
+    def take(self) -> Ids:
+        return _take(self._rest)
+
+    def add(self, children: Iterable[Ids]) -> None:
+        self._seen.add(new := self._seen.others(_union(children)))
+        self._rest += _in_steps(new)
+
+
+class Before(NamedTuple):
+    """What the ledger knows of the tasks before a dependent."""
+
+    awaited: TaskId | None
+    """One of them that is not executed; None: the dependent may start, or is to be cancelled."""
+    failed: TaskId | None
+    """One of them that died or was cancelled."""
+
+    @property
+    def key(self) -> int:
+        return 0 if self.awaited is None else key_of(self.awaited)
+
+
+def key_of(task_id: TaskId) -> int:
+    """Returns 40 bits of an id. If two awaited tasks share these bits, that only costs a needless look."""
+    return task_id & ((1 << 40) - 1) if isinstance(task_id, int) else int.from_bytes(task_id[:5], "big")
+
+
+def before_as_walked(state: FlowState, if_fails: str, dependents: Ids) -> Before:
+    """Returns what the state of their flow means for these dependents."""
+    awaited, failed = _hindrances(state, dependents)
+    if failed and if_fails != "run":
+        return Before(None if if_fails == "cancel" else last_of(failed), last_of(failed))
+    return Before(state.unlisted if awaited is None else awaited, last_of(failed))
+
+
+def before_in(ledger: LedgerReads, state: FlowState, if_fails: str, dependents: Ids) -> Before | None:
+    """Like ``before_as_walked``, but returns None if the ledger shows that the state is out of date."""
+    awaited, failed = _hindrances(state, dependents)
+    if awaited is not None and not _by_end(ledger, ids_of([awaited]))[2]:
+        return None
+    if len(_by_end(ledger, failed)[1]) < len(failed):
+        return None
+    return before_as_walked(state, if_fails, dependents)
+
+
+def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
+    """Returns a task that has not ended, and the failed ones, as far as they count for these dependents."""
+    if state.unended is None and _IdSet(_union((state.inner, state.inner_failed))).others(dependents):
+        return last_of(state.inner), _union((state.failed, state.inner_failed))
+    return state.unended, state.failed
+
+
+def last_of(ids: Ids) -> TaskId | None:
+    return ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1 if ids.runs else None
+
+
+def _in_steps(ids: Ids) -> Iterator[Ids]:
+    """Leaves runs whole, because ``_take`` can cut them at no cost."""
+    yield from (Ids((run,)) for run in ids.runs)
+    yield from (Ids((), ids.keys[at : at + STEP_IDS]) for at in range(0, len(ids.keys), STEP_IDS))
+
+
+def _take(stack: list[Ids]) -> Ids:
+    """Takes about STEP_IDS tasks from the top."""
+    taken: list[Ids] = []
+    room = STEP_IDS
+    while stack and room > 0:
+        ids = stack.pop()
+        if (more := len(ids) - STEP_IDS) > 0:
+            stack.append(ids.part(0, more))
+            ids = ids.part(more, STEP_IDS)
+        taken.append(ids)
+        room -= len(ids)
+    return _union(reversed(taken))
+
+
+def _by_end(ledger: LedgerReads, ids: Ids) -> tuple[Ids, Ids, Ids]:
+    """Divides tasks into the executed ones, the failed ones, and the rest."""
+    parts: Sequence[list[Ids]] = [], [], []
+    for part, _, outcome in cut(ids, [(span.count, span.outcome) for span in ledger.classify(ids)]):
+        parts[0 if outcome is Outcome.EXECUTED else 1 if outcome in FAILED else 2].append(part)
+    return _union(parts[0]), _union(parts[1]), _union(parts[2])
+
+
+def _union(parts: Iterable[Ids]) -> Ids:
+    some = list(parts)
+    runs = tuple(run for ids in some for run in ids.runs)
+    return united(Ids(runs, tuple(key for ids in some for key in ids.keys)))
+
+
+class _IdSet:
+    def __init__(self, ids: Ids) -> None:
+        self._runs: RunMap[bool] = RunMap()
+        self._keys: set[bytes] = set()
+        self.add(ids)
+
+    def add(self, ids: Ids) -> None:
+        self._runs.set(Ids(ids.runs), True)
+        self._keys.update(ids.keys)
+
+    def others(self, ids: Ids) -> Ids:
+        """Returns those of ``ids`` that are not in this set."""
+        return Ids(tuple(self._other_runs(ids)), tuple(key for key in ids.keys if key not in self._keys))
+
+    def _other_runs(self, ids: Ids) -> Iterator[tuple[int, int]]:
+        for run in ids.runs:
+            at = run[0]
+            for count, is_in in self._runs.spans(Ids((run,))):
+                if not is_in:
+                    yield at, count
+                at += count
+
+    def has_any(self, ids: Ids) -> bool:
+        return len(self.others(ids)) < len(ids)
