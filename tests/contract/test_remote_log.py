@@ -20,6 +20,7 @@ from oncekeeper.connection import api_client, discovery
 from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.children import child_of
 from oncekeeper.log.finding import handlers_of
 from oncekeeper.log.generation import RESTORE_MARK
 from oncekeeper.log.memory import MemoryLog
@@ -99,7 +100,13 @@ def test_tasks_are_stored_once_with_their_mark_which_replaces_the_notes(on_each_
     log, parent = log_of(client), running(1)
     log.keep_results([note_of(parent, 0, [tasks(2, 2)]), note_of(parent, 70, [tasks(4)])])
     assert (noted(log, 1, 7), noted(log, 1, 8), client.has_returned(1)) == (
-        [tasks(2, 2), tasks(4)],
+        [
+            child_of(1, each)
+            for each in (
+                tasks(2, 2),
+                tasks(4),
+            )
+        ],
         [],
         False,
     )
@@ -117,7 +124,7 @@ def test_a_late_copy_of_a_note_does_not_bring_back_what_was_erased(on_each_log: 
     log.keep_results(
         [note_of(parent, 0, [tasks(2)]), note_of(parent, 1, [tasks(3)]), TaskResult(1, "f", b"1")]
     )
-    assert noted(log, 1, 7) == [tasks(3)]
+    assert noted(log, 1, 7) == [child_of(1, tasks(3))]
 
 
 def test_results_come_back_byte_for_byte_also_in_pages(
@@ -351,7 +358,13 @@ def test_a_token_writes_only_the_records_of_its_own_queues(served: LogNode) -> N
         with pytest.raises(Refused, match="this token is only for the queues mail, and they have no task"):
             act()
     assert served.log.kept_results(Ids(((1, 9),), (forged.id,))) == []
-    assert [act() for act in (*acts(1), *acts(5))] == [None, None, [tasks(9, queue="pay")], []] * 2
+    for task_id in (1, 5):
+        assert [act() for act in acts(task_id)] == [
+            None,
+            None,
+            [child_of(task_id, tasks(9, queue="pay"))],
+            [],
+        ]
 
 
 def lease_tasks(node: LogNode, queues_of: dict[int, tuple[str, ...]]) -> None:

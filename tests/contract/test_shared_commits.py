@@ -116,7 +116,7 @@ def test_the_greeting_changes_with_the_fields_of_a_request():
     fields = "queue handler ttr_ms due_ms then attempt traceparent submitted_ms submitted_by after if_fails"
     assert (protocol.GREETING, TaskBatch.__struct_fields__) == (
         b"oncekeeper writer 3",
-        (*fields.split(), "tracestate", "priority", "ids", "bodies", "keys"),
+        (*fields.split(), "tracestate", "priority", "per", "ids", "bodies", "keys"),
     )
 
 
