@@ -17,7 +17,7 @@ from msgspec import Meta
 RULE_CHARS_MAX = 400
 ALL_ARGUMENTS = "*"
 WAIT_MS_MAX = 31 * 86_400_000
-_NAME = r"[^\W\d]\w*(?:\.\w+)*"
+_NAME = r"[^\W\d]\w*(?:\.\w+(?:\|\w+)*)*"
 _NAMES = re.compile(rf"\*|{_NAME}(?:,{_NAME})*")
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 _Time = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
@@ -28,7 +28,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
 
     per: str
     """The fields of the body that make up the value, with commas between them, or ALL_ARGUMENTS. A dot leads into
-    an object or a list."""
+    an object or a list. "a|b" is the field a, or b if there is no a."""
     concurrency: _Count = 0
     starts: _Count = 0  # in any ``window_ms``
     window_ms: _Time = 0
@@ -38,6 +38,9 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     unique: Literal["", "waiting", "unfinished"] = ""
     debounce_ms: _Time = 0
     debounce_max_ms: _Time = 0
+    defaults: str = ""
+    """A JSON object without spaces. It says for names in ``per`` what counts if the body lacks them. With
+    ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret."""
 
     @property
     def merges(self) -> bool:

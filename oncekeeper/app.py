@@ -22,6 +22,7 @@ from oncekeeper.conversion.parameters import called, is_method
 from oncekeeper.declarations.hooks import FailureHook, Hook, Middleware, check_middleware, failure_middleware
 from oncekeeper.declarations.includes import check_include, import_included
 from oncekeeper.declarations.limits import PROCESSES_MAX, QueueLimit, queue_limit, threads_of, whole
+from oncekeeper.declarations.per_value import OrderMember, check_same_order
 from oncekeeper.dedup.ids import Ids, TaskId, keyed_id, parse_id
 from oncekeeper.errors import (
     ApplicationError,
@@ -38,7 +39,7 @@ from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.envelope import TaskBatch, check_key, check_options
 from oncekeeper.message.times import wall_ms
-from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
+from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.together import Together
 from oncekeeper.text import hints
 from oncekeeper.tracing import trace_context
@@ -88,7 +89,9 @@ class Submitter(Generic[P, R]):
         if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
             return self._put_one(transaction, body)
         client, options = self._app.client, self._options
-        if (task := client._single(self.handler.name, self._queue, body, options)) is not None:
+        if (
+            task := client._single(self.handler.name, self._queue, body, options, self.handler.per)
+        ) is not None:
             try:
                 return self._handle(client, task, client._put((task,)))
             except KeyConflict as conflict:
@@ -164,7 +167,8 @@ class Submitter(Generic[P, R]):
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
-            if (task := client._single(self.handler.name, self._queue, body, self._options)) is not None:
+            task = client._single(self.handler.name, self._queue, body, self._options, self.handler.per)
+            if task is not None:
                 try:
                     return self._handle(client, task, await client._put_async((task,)))
                 except KeyConflict as conflict:
@@ -237,6 +241,7 @@ class Submitter(Generic[P, R]):
                     if_fails=self._options.if_fails,
                     submit_now=self._options.submit_now,
                     priority=self._options.priority,
+                    per=self.handler.per,
                 )
             except KeyConflict as conflict:
                 bodies = self._as_first(conflict, keys, bodies)
@@ -311,6 +316,7 @@ class Task(Submitter[P, R]):
             found = checked(lambda: self._app.client, **options)
             queue = self.handler.queue if found.queue is None else found.queue
             check_options(self.name, queue, found.ttr_ms, found.key)
+            check_queue(self.handler.declared_rule, queue, self.handler.queue)
         except InvalidTask as error:
             raise InvalidTask(error.field, error.rule, self.name) from None
         return Submitter(self._app, self.handler, found)
@@ -474,6 +480,15 @@ class App:
         (``current_task().after.results()``). ``keep_types``: times, decimals, UUIDs, bytes, tuples, sets and keys
         keep their types also where no type hint names them.
 
+        ``per``: the parameter whose value tells the customers apart, a field of one ("order.customer_id"), or a
+        tuple of these. ``concurrency`` and ``rate`` then hold for each value. ``ordered``: the tasks of one value
+        run one at a time, in the order of their submits. Handlers with the same ``per`` share the order, and so do
+        those that give the same name in place of True. ``if_dead``: whether the tasks behind an ordered dead letter
+        "wait" (the default) or "run". ``unique``: a submit adds no run while a task of its value is "waiting", or
+        "unfinished". ``debounce``: only the newest task of a value runs, when none has come for so long, or after
+        ``debounce_max`` (by default ten times as long). Without ``per``, all arguments together are the value of
+        ``unique`` and ``debounce``.
+
         A second ``@app.task(name="old")`` above the first gives the function one more name, with options of its
         own. ``submit`` still uses the original name.
         """
@@ -545,6 +560,7 @@ class App:
                 f"two tasks of one name: {handler.name} is {_place(standing.function)} and "
                 f"{_place(handler.function)}; give one of them another with name=..."
             )
+        self._check_order(handler)
         handler.middleware = self._middleware
         handler.owns_tasks = not self.submit_now
         strategy: Any = handler.strategy
@@ -552,6 +568,17 @@ class App:
         if put_owned is not None and handler.owns_tasks and hasattr(strategy, "put_owned"):
             strategy.put_owned = partial(put_owned, lambda: self.client)
         self.handlers[handler.name] = handler
+
+    def _check_order(self, handler: Handler) -> None:
+        if handler.declared_rule is None:
+            return
+        new = OrderMember(handler.name, handler.queue, handler.declared_rule)
+        try:
+            for other in self.handlers.values():
+                if other.declared_rule is not None:
+                    check_same_order(new, OrderMember(other.name, other.queue, other.declared_rule))
+        except ValueError as error:
+            raise InvalidHandler(f"{handler.name}: {error}") from None
 
     def on_dead(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
         """Decorator: the cluster submits a task that calls ``function`` for each task of this application that

@@ -409,6 +409,7 @@ class Client(TaskQueries, OwnedWrites):
         submit_now: bool = False,
         submitted_ms: int = 0,
         priority: int | None = None,
+        per: str = "",
     ) -> Stored:
         """Stores tasks durably, all or none. ``bodies`` are JSON texts; the returned ids have the same order.
 
@@ -418,6 +419,7 @@ class Client(TaskQueries, OwnedWrites):
         ``due_ms``: when the tasks are due, in milliseconds of the epoch; 0: at once. ``keys``: an idempotency key
         for each task. ``ids``: given after UnknownSubmit, to store the same tasks again. ``after``: the tasks that
         these wait for. ``submitted_ms``: when the tasks were submitted, if they have waited elsewhere since.
+        ``per``: the handler's rule (``Handler.per``), by which the log keeps the tasks of one value in order.
 
         Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored. Raises
         UnknownSubmit if the tasks may have been stored: store them again with the error's ``ids``.
@@ -467,6 +469,7 @@ class Client(TaskQueries, OwnedWrites):
                     after=after,
                     if_fails=if_fails,
                     priority=priority,
+                    per=per,
                 )
             )
         submit = Submit(self, [as_child(batch, self.cluster_id) for batch in batches], numbers)
@@ -534,7 +537,7 @@ class Client(TaskQueries, OwnedWrites):
         return _known(self._committer.store(batches), batches)
 
     def _single(
-        self, handler: str, queue: str, body: bytes, options: Options, is_traced: bool = True
+        self, handler: str, queue: str, body: bytes, options: Options, per: str = "", is_traced: bool = True
     ) -> TaskBatch | None:
         """The fast path of ``Task.submit``: returns the task for ``_put``, or None if it must go through ``store``.
 
@@ -565,6 +568,7 @@ class Client(TaskQueries, OwnedWrites):
             after=options.after,
             if_fails=options.if_fails,
             priority=options.priority,
+            per=per,
         )
 
     def _never_waits(self, options: Options) -> bool:

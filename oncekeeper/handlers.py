@@ -15,10 +15,12 @@ import msgspec
 from oncekeeper import context
 from oncekeeper.context import CurrentTask
 from oncekeeper.conversion.calling import Companion
-from oncekeeper.conversion.parameters import called
+from oncekeeper.conversion.parameters import called, hints_of
 from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
 from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
+from oncekeeper.declarations.per_value import declared_rule, rule_for_bodies
+from oncekeeper.dedup.value_rules import WAIT_MS_MAX
 from oncekeeper.errors import (
     AlreadyExecuted,
     InDoubt,
@@ -108,6 +110,12 @@ class TaskOptions(Defaults, total=False):
     memory: str | int | None
     expires: Duration | None
     keep_result: bool
+    per: str | tuple[str, ...] | None
+    ordered: bool | str
+    if_dead: Literal["wait", "run"] | None
+    unique: Literal["waiting", "unfinished"] | None
+    debounce: Duration | None
+    debounce_max: Duration | None
 
 
 class Handler:
@@ -142,6 +150,12 @@ class Handler:
         expires: Duration | None = None,
         keep_result: bool = False,
         keep_types: bool = False,
+        per: str | tuple[str, ...] | None = None,
+        ordered: bool | str = False,
+        if_dead: str | None = None,
+        unique: str | None = None,
+        debounce: Duration | None = None,
+        debounce_max: Duration | None = None,
     ) -> None:
         if not isolate:
             kind = kind or getattr(getattr(function, "foreign", None), "kind", None)
@@ -171,6 +185,25 @@ class Handler:
         self.priority = whole("priority", priority, 0, PRIORITY_MAX)
         self.concurrency = 0 if concurrency is None else whole("concurrency", concurrency, 1, COUNT_MAX)
         self.starts, self.window_ms = (0, 0) if rate is None else parse_rate(rate)
+        self.declared_rule = declared_rule(
+            function,
+            per,
+            ordered,
+            if_dead,
+            unique,
+            0 if debounce is None else _duration_ms("debounce", debounce, 1, WAIT_MS_MAX),
+            0 if debounce_max is None else _duration_ms("debounce_max", debounce_max, 1, WAIT_MS_MAX),
+            (self.concurrency, self.starts, self.window_ms),
+            self.expires_ms,
+        )
+        """What holds for each value of the arguments, with the names that the user gave. Messages have ``per``."""
+        if per is not None:
+            self.concurrency = self.starts = self.window_ms = 0
+        if self.declared_rule is not None:
+            with suppress(
+                InvalidHandler
+            ):  # a hint names a class that is defined later: then ``per`` checks it
+                rule_for_bodies(self.declared_rule, function, hints_of(name, function))
         self.keep_result = keep_result
         self.keep_types = keep_types
         self.middleware: Sequence[Middleware] = ()
@@ -226,6 +259,16 @@ class Handler:
         return Signature(self.name, self.function, self.keep_types)
 
     @cached_property
+    def per(self) -> str:
+        """The text of its ValueRule; "" if it has none. Made at the first use, like ``signature``."""
+        if self.declared_rule is None:
+            return ""
+        try:
+            return rule_for_bodies(self.declared_rule, self.function, hints_of(self.name, self.function)).text
+        except ValueError as error:
+            raise InvalidHandler(f"{self.name}: {error}") from None
+
+    @cached_property
     def _check(self) -> Companion:
         assert self.check_function is not None
         return self.signature.companion(self.check_function, "check")
@@ -256,6 +299,7 @@ class Handler:
     def verify(self) -> None:
         """Raises InvalidHandler if the handler cannot work as it was declared."""
         signature = self.signature
+        _: object = self.per
         needs_check = self.on_doubt == "check" and self.kind != "pulled"
         if needs_check and self.strategy is None and self.check_function is None:
             short = getattr(self.function, "__name__", "task")

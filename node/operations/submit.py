@@ -19,7 +19,8 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
-from oncekeeper.errors import KeyConflict
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import ChildLog, lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
@@ -27,6 +28,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
+from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child
 from oncekeeper.text.hints import IS_NEW, not_registered
 
@@ -91,6 +93,7 @@ async def submit(
     With ``bulk`` an error names the task too: ``tasks[3].handler`` instead of ``handler``.
     """
     await check_messages(node, messages, bulk=bulk, is_new=is_new)
+    messages = _marked(node, messages, bulk)
     if len(messages) == 1 and _is_plain_and_new(node, only := messages[0]):
         assert only.id is not None
         await _append(node, messages, (only.id,))
@@ -110,6 +113,20 @@ async def submit(
     # Another request may have stored the same keys since we looked. Only the commit knows which was first.
     overtaken = await _append(node, new, ids) - sum(message.id in in_log for message in new)
     return Submitted(ids, min(len(ids), duplicates + max(0, overtaken)))
+
+
+def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
+    """Gives each message the rule of its handler, whatever it has said itself. Raises ApiError."""
+    marked, handlers = list(messages), node.handlers
+    for at, message in enumerate(messages):
+        if (info := handlers.get(message.handler)) is None or not (info.per or message.per):
+            continue
+        try:
+            check_queue(parse_rule(info.per), message.queue, info.queue)
+        except InvalidTask as error:
+            raise wrong_field(at, bulk, error.field, error.rule) from None
+        marked[at] = msgspec.structs.replace(message, per=info.per)
+    return marked
 
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:

@@ -2,13 +2,19 @@
 
 Tasks with consecutive ids are spread over all partitions, so that one large submit gives work to every node. For
 keyed tasks the key decides. Single tasks that come in quick succession are the exception: see ``Turns``.
+
+A task with a *mark* (``Header.per``) goes to the partition of its value, whatever its id is. The tasks of one value
+keep their order there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.value_keys import partition_of_value, value_keys
 
 ROW_BYTES_MAX = 1024 * 1024
 """A row with several tasks is divided until its bodies fit into this size, because rows are read and written as a
@@ -16,6 +22,8 @@ whole."""
 RUN_TASKS_MIN = 64
 """The least tasks in a row when a run of ids is spread. Smaller rows would cost more time than the other nodes
 save."""
+MARKED_TASKS_MAX = 256
+"""The most marked tasks in a row. A node reads the whole row for each of its tasks that has waited in the store."""
 STAYS_A_SECOND = 24
 """A busy handler's single tasks move on to the next partition at least this many times per second."""
 STAY_TASKS_MAX = 256
@@ -37,8 +45,8 @@ def assign(batches: Sequence[TaskBatch], partitions: int, turn: int) -> Iterator
                 f"a batch has one run of ids or keys only, and a body for each: {len(batch.ids.runs)} runs, "
                 f"{len(batch.ids.keys)} keys, {len(batch.bodies)} bodies"
             )
-        if batch.ids.keys:
-            for partition, row in _by_key(batch, partitions):
+        if batch.ids.keys or batch.per:
+            for partition, row in _by_value(batch, partitions) if batch.per else _by_key(batch, partitions):
                 yield from ((partition, piece) for piece in _fitting(row))
             continue
         size = min(BATCH_TASKS_MAX, max(RUN_TASKS_MIN, -(-len(batch) // partitions)))
@@ -79,11 +87,11 @@ class Turns:
         rows: list[tuple[int, TaskBatch]] = []
         for batch in batches:
             is_single = len(batch.bodies) == 1 == len(batch.ids) and (self._moves_keys or not batch.ids.keys)
-            if is_single and (partition := self._stay(batch, now_ms // 1000)) is not None:
+            if is_single and not batch.per and (partition := self._stay(batch, now_ms // 1000)) is not None:
                 rows.append((partition, batch))
                 continue
             rows += assign((batch,), self.partitions, self.turn)
-            if rows:
+            if rows and not batch.per:
                 self.turn = (rows[-1][0] + 1) % self.partitions
         return rows
 
@@ -110,12 +118,32 @@ class Turns:
 
 
 def _by_key(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]]:
+    return _picked(batch, [partition_of_key(key, partitions) for key in batch.ids.keys], BATCH_TASKS_MAX)
+
+
+def _by_value(batch: TaskBatch, partitions: int) -> Iterator[tuple[int, TaskBatch]]:
+    if (rule := parse_rule(batch.per)) is None:
+        raise ValueError(f"per={batch.per!r} of {batch.handler} is no valid rule")
+    chosen = [partition_of_value(key, partitions) for key in value_keys(rule, batch.handler, batch.bodies)]
+    if batch.ids.keys and len(chosen) > 1:
+        yield from _picked(batch, chosen, MARKED_TASKS_MAX)
+        return
+    at = 0
+    for partition, neighbours in groupby(chosen):  # a row has consecutive ids
+        end = at + len([*neighbours])
+        for start in range(at, end, MARKED_TASKS_MAX):
+            yield partition, batch.part(start, min(MARKED_TASKS_MAX, end - start))
+        at = end
+
+
+def _picked(batch: TaskBatch, chosen: Sequence[int], tasks_max: int) -> Iterator[tuple[int, TaskBatch]]:
+    """Yields the rows of keyed tasks. ``chosen`` has the partition of each task."""
     places: dict[int, list[int]] = {}
-    for at, key in enumerate(batch.ids.keys):
-        places.setdefault(partition_of_key(key, partitions), []).append(at)
+    for at, partition in enumerate(chosen):
+        places.setdefault(partition, []).append(at)
     for partition, ats in sorted(places.items()):
-        for start in range(0, len(ats), BATCH_TASKS_MAX):
-            yield partition, batch.picked(ats[start : start + BATCH_TASKS_MAX])
+        for start in range(0, len(ats), tasks_max):
+            yield partition, batch.picked(ats[start : start + tasks_max])
 
 
 def _fitting(batch: TaskBatch) -> Iterator[TaskBatch]:

@@ -4,14 +4,14 @@ Submitters choose the partition by the key, and nodes the line. Both must get th
 this calculation never changes.
 
 Values are compared as people would: 7 and "7" are the same customer, and so are the spellings of a UUID. A field
-that is missing counts as null.
+that is missing counts as its default (``ValueRule.defaults``), or else as null.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Any
 
@@ -22,12 +22,13 @@ from oncekeeper.message.envelope import UNDECODABLE
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}")
 _sorted_json = msgspec.json.Encoder(order="sorted").encode
+_decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 def values_of(rule: ValueRule, body: bytes) -> tuple[object, ...]:
     """Returns what the body has for each name in ``rule.per``."""
     try:
-        return _reader(rule.per)(body)
+        return _reader(rule.per, rule.defaults)(body)
     except UNDECODABLE:  # a number that is too large for a float, for example
         return (body.decode(errors="replace"),)
 
@@ -50,6 +51,10 @@ def partition_of_value(key: bytes, partitions: int) -> int:
     return int.from_bytes(key[8:], "big") % partitions
 
 
+def default_digest(value: object) -> str:
+    return blake2b(_sorted_json(value), digest_size=8).hexdigest()
+
+
 @lru_cache(maxsize=4096)
 def _group(name: str) -> tuple[bytes, blake2b]:
     begun = blake2b(name.encode() + b"\0", digest_size=15, person=b"oncekeeper-value")
@@ -62,33 +67,59 @@ def _text(value: object) -> bytes:
     if type(value) is str:
         is_uuid = 32 <= len(value) <= 36 and _UUID.fullmatch(value)
         return b"t" + (value.replace("-", "").lower() if is_uuid else value).encode()
+    if (inner := _untagged(value)) is not value:
+        return _text(inner)
     return b"j" + _sorted_json(value)
 
 
+def _untagged(value: object) -> object:
+    """Removes what ``keep_types`` adds (oncekeeper/conversion/tagged.py). Other producers do not write it."""
+    return value.get("value") if isinstance(value, dict) and "$type" in value else value
+
+
 @lru_cache(maxsize=4096)
-def _reader(per: str) -> Callable[[bytes], tuple[object, ...]]:
+def _reader(per: str, defaults_text: str) -> Callable[[bytes], tuple[object, ...]]:
     """Returns a function that decodes only the named fields of a body."""
+    defaults = _decode_object(defaults_text or "{}")
     if per == ALL_ARGUMENTS:
-        return lambda body: (msgspec.json.decode(body),)
-    paths = [name.split(".") for name in per.split(",")]
+        return lambda body: (_without_defaults(_decode_object(body), defaults),)
+    names = per.split(",")
+    paths = [name.split(".") for name in names]
     tops = {top: f"f{at}" for at, top in enumerate(dict.fromkeys(path[0] for path in paths))}
-    fields = [(field, Any, None) for field in tops.values()]
+    fields = [
+        (field, Any, msgspec.field(default_factory=partial(defaults.get, top))) for top, field in tops.items()
+    ]
     named = msgspec.defstruct("Named", fields, rename={field: top for top, field in tops.items()}, gc=False)
     decode = msgspec.json.Decoder(named).decode
     if len(tops) == len(paths) and "." not in per:
         return lambda body: msgspec.structs.astuple(decode(body))
+    ways = [
+        (tops[top], [step.split("|") for step in steps], defaults.get(name))
+        for name, (top, *steps) in zip(names, paths, strict=True)
+    ]
 
     def read(body: bytes) -> tuple[object, ...]:
         found = decode(body)
-        return tuple([_inside(getattr(found, tops[top]), steps) for top, *steps in paths])
+        return tuple([_inside(getattr(found, field), steps, default) for field, steps, default in ways])
 
     return read
 
 
-def _inside(value: object, steps: list[str]) -> object:
-    for step in steps:
-        if isinstance(value, list) and step.isdecimal() and int(step) < len(value):
-            value = value[int(step)]
+def _without_defaults(arguments: dict[str, object], digests: dict[str, object]) -> dict[str, object]:
+    return {
+        name: value
+        for name, value in arguments.items()
+        if (default_digest(value) != digests[name] if name in digests else value is not None)
+    }
+
+
+def _inside(value: object, steps: list[list[str]], default: object) -> object:
+    for names in steps:
+        value, missing = _untagged(value), default if names is steps[-1] else None
+        if isinstance(value, list) and names[0].isdecimal():
+            value = value[int(names[0])] if int(names[0]) < len(value) else missing
+        elif isinstance(value, dict):
+            value = next((value[name] for name in names if name in value), missing)
         else:
-            value = value.get(step) if isinstance(value, dict) else None
+            return None
     return value

@@ -226,7 +226,7 @@ def _store(
     options = msgspec.structs.asdict(shared)
     try:
         with moving_rows(options.pop("parent")):
-            client.store(bodies=bodies, keys=keys, **options)
+            client.store(bodies=bodies, keys=keys, per=handler.per if handler else "", **options)
     except (KeyConflict, InvalidTask) as error:
         if half := len(tasks) // 2:
             yield from _store(client, shared, tasks[:half], handler)

@@ -10,6 +10,7 @@ from typing import Literal, TypedDict
 import msgspec
 
 from oncekeeper.dedup.ids import NO_IDS, Ids
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
 from oncekeeper.message.envelope import check_after, check_priority
@@ -86,6 +87,15 @@ def checked(
         submit_now,
         check_priority(priority),
     )
+
+
+def check_queue(rule: ValueRule | None, queue: str, declared: str) -> None:
+    """Raises InvalidTask if an ordered task is sent to another queue than its handler declares. Each queue may have
+    partitions of its own, and there is no order between partitions."""
+    if rule is not None and rule.ordered and queue != declared:
+        raise InvalidTask(
+            "queue", f"must be {declared!r}, because ordered tasks keep their order only in one queue"
+        )
 
 
 def _cluster_id(client: Callable[[], object]) -> str:

@@ -211,12 +211,14 @@ class TableLog:
     def _to_lock(self, pieces: Sequence[_Piece]) -> set[int]:
         """Returns the partitions to lock: those of these rows, and one more for each row that the log may have
         already. That one is computed from the row's first id, so all writers of the same task lock the same
-        partition, wherever they store the task."""
+        partition, wherever they store the task. The keys of a marked row belong to different partitions, so each
+        of them counts."""
         partitions = set()
         for partition, batch, _, _ in pieces:
             partitions.add(partition)
             if batch.ids.keys:
-                partitions.add(partition_of_key(batch.ids.keys[0], self._partitions))
+                for key in batch.ids.keys if batch.per else batch.ids.keys[:1]:
+                    partitions.add(partition_of_key(key, self._partitions))
             elif batch.due_ms:  # a program and the shared writer may store it at the same time
                 partitions.add(batch.ids.runs[0][0] % self._partitions)
         return partitions
