@@ -19,6 +19,7 @@ NameArgument = Annotated[str, Argument(autocompletion=completion.schedules, meta
 
 
 CatchUp = StrEnum("CatchUp", "NONE LATEST ALL")
+Overlap = StrEnum("Overlap", "ALLOW SKIP")
 
 
 @schedule_app.command("put")
@@ -36,6 +37,9 @@ def put(
     ] = None,
     ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
     catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
+    overlap: Annotated[
+        Overlap, Option(help="skip: leave a time out while the last task has not ended.")
+    ] = Overlap.ALLOW,
     new: NewHandlerOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
@@ -52,6 +56,7 @@ def put(
         "handler": handler,
         "body": body_of(body),
         "catch_up": catch_up.value,
+        "overlap": None if overlap is Overlap.ALLOW else overlap.value,  # older nodes refuse the field
         "tz": tz,
         "queue": queue,
         "is_new": new or None,
@@ -71,6 +76,8 @@ def list_schedules(cluster: ClusterOption = None, json: JsonOption = False) -> N
     columns = ["name", "schedule", "tz", "handler", "catch_up", "owner", "paused", "last", "next"]
     columns += ["fired#", "missed#"]
     rows = answer["schedules"]
+    if any(row.get("overlap") == "skip" or row.get("skipped") for row in rows):
+        columns += ["overlap", "skipped#"]
     print_table(columns, [[row[column.rstrip("#")] for column in columns] for row in rows])
     for row in rows:
         if row["error"]:
@@ -91,6 +98,7 @@ def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = F
         print_json(answer | {"runs": runs})
     else:
         shown = {"body": "arguments", "ttr_ms": "time to run"}
+        shown |= {"last_skipped": "last skipped", "skipped_behind": "skipped behind task"}
         answer["ttr_ms"] = duration_text(answer["ttr_ms"]) if answer["ttr_ms"] else "that of its handler"
         rows = [(shown.get(key, key), value) for key, value in answer.items() if value not in (None, "")]
         print_table(("field", "value"), rows)

@@ -470,7 +470,8 @@ class App:
         instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the time zone ``tz`` (UTC if none is named),
         or ``every("10s")``: the cluster calls the function without arguments, once for each of these times.
         ``catch_up``: which missed times still fire, for example after an outage: "none", the "latest", or
-        "all". ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
+        "all". ``overlap``: with "skip", a time is left out while the task of the last one has not ended.
+        ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
         of waiting. ``concurrency``: how many tasks of this handler run at the same time, at most, in the whole
         cluster. ``rate``: how many of them start within a time, at most, such as "10/m". See docs/guides/flow.md.
         ``isolate``: run each task in a process in which no other task runs. ``memory``: how much a task may

@@ -33,7 +33,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
 from oncekeeper.retries import GiveUp, Retry
-from oncekeeper.schedules import Every, check
+from oncekeeper.schedules import Every, check, check_overlap
 from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms, size_bytes
 
 Kind = Literal["io", "cpu", "pulled"]
@@ -103,6 +103,7 @@ class TaskOptions(Defaults, total=False):
     schedule: str | Every | None
     tz: str
     catch_up: Literal["none", "latest", "all"]
+    overlap: Literal["allow", "skip"]
     priority: int
     concurrency: int | None
     rate: str | None
@@ -142,6 +143,7 @@ class Handler:
         schedule: str | Every | None = None,
         tz: str = "",
         catch_up: str = "latest",
+        overlap: str = "allow",
         priority: int = 0,
         concurrency: int | None = None,
         rate: str | None = None,
@@ -182,6 +184,9 @@ class Handler:
         self._give_up_on = _exceptions("give_up_on", give_up_on)
         self.queue = queue
         self.schedule, self.tz, self.catch_up = _schedule(schedule, tz, catch_up)
+        self.overlap = check_overlap(overlap, catch_up)
+        if schedule is None and overlap != "allow":
+            raise ValueError("overlap goes with a schedule, and there is none")
         self.priority = whole("priority", priority, 0, PRIORITY_MAX)
         self.concurrency = 0 if concurrency is None else whole("concurrency", concurrency, 1, COUNT_MAX)
         self.starts, self.window_ms = (0, 0) if rate is None else parse_rate(rate)

@@ -40,6 +40,7 @@ from oncekeeper.message.times import duration_ms, duration_text
 from oncekeeper.text.cutting import quoted
 
 CATCH_UPS: Final = ("none", "latest", "all")
+OVERLAPS: Final = ("allow", "skip")
 EVERY_MS_MIN: Final = 100
 EVERY_MS_MAX: Final = 366 * 86_400_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -300,6 +301,19 @@ def check(when: object, zone: object = "", catch_up: object = "latest") -> tuple
     if misleading := misleading_step(line):
         warnings.warn(misleading, stacklevel=2)
     return line, zone, str(catch_up)
+
+
+def check_overlap(overlap: object, catch_up: str) -> str:
+    """Returns ``overlap``. Raises InvalidSchedule if it is wrong, or contradicts ``catch_up``."""
+    if overlap not in OVERLAPS:
+        raise InvalidSchedule("overlap", f"must be one of {', '.join(OVERLAPS)}, not {overlap!r}")
+    if (overlap, catch_up) == ("skip", "all"):
+        raise InvalidSchedule(
+            "overlap",
+            '"skip" contradicts catch_up "all": missed times fire together, so all but the first would be left '
+            "out. To run all of them, one at a time, give the handler concurrency=1 instead",
+        )
+    return str(overlap)
 
 
 def misleading_step(line: str) -> str:

@@ -60,6 +60,7 @@ class HandlerInfo(msgspec.Struct, frozen=True, array_like=True):
     stays: bool = False  # declared with kind="io", so it stays with the I/O handlers even if it computes
     takes: str = ""  # a digest of the names and types of its arguments; "": unknown
     per: str = ""  # the text of its ValueRule (dedup/value_rules.py)
+    overlap: str = "allow"  # of its schedule
 
     def __post_init__(self) -> None:
         if self.per and parse_rule(self.per) is None:

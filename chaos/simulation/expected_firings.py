@@ -8,6 +8,7 @@ are the rules:
   schedule's present times.
 - It is never decided before its time, by the clock of the leader that decides it.
 - A time is left out only if it was missed (more than ``late_ms`` late by that clock), and catch_up says to skip it.
+- With overlap="skip", a firing makes no task if that of the last one has not ended, and otherwise it does.
 - A firing's task is appended to the log after the decision. It is the task that the schedule had at that moment,
   and its id belongs to no other firing.
 - Changes that were acknowledged to a client are in the ledger's log. At the end, the tasks of all decided firings
@@ -18,15 +19,17 @@ The other checks make sure that the task then runs once, as for every task.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from oncekeeper.chaos.invariants.task_life import TERMINAL, TaskLife
 from oncekeeper.chaos.simulation.run_record import RunRecord
 from oncekeeper.chaos.simulation.workload import POLICY
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.raft.ledger import commands as c
+from oncekeeper.raft.ledger.ledger import Ledger
 
 SCHEDULES = 15
 """The number of the invariant for schedules (docs/internals/simulation.md)."""
@@ -53,6 +56,12 @@ class Known:
     """The latest time that has fired or was left out."""
     fired: int = 0
     decided: set[int] = field(default_factory=set)
+    overlap: str = "allow"
+    skipped: int = 0
+    task_ms: int = 0
+    """The time of the last firing that made a task."""
+    is_task_noted: bool = False
+    """Whether the ledger had version 6 at that firing."""
 
     @property
     def begin_ms(self) -> int:
@@ -67,8 +76,9 @@ class Known:
 
 
 class ExpectedFirings:
-    def __init__(self, record: RunRecord, late_ms: int) -> None:
+    def __init__(self, record: RunRecord, late_ms: int, lives: Mapping[TaskId, TaskLife]) -> None:
         self._record = record
+        self._lives = lives
         self._late_ms = late_ms
         self.known: dict[str, Known] = {}
         self.owed: dict[Firing, c.Timetable] = {}
@@ -81,7 +91,7 @@ class ExpectedFirings:
         self._tasks: dict[Firing, c.Timetable] = {}
         self._ids: dict[Firing, TaskId] = {}
         self._firings: dict[TaskId, Firing] = {}
-        self._rules: dict[type, Callable[[Any, int], None]] = {
+        self._rules: dict[type, Callable[[Any, int, Ledger], None]] = {
             c.PutSchedule: self._put,
             c.DeleteSchedule: self._delete,
             c.PauseSchedule: self._pause,
@@ -107,25 +117,29 @@ class ExpectedFirings:
 
     # --- what was decided ---------------------------------------------------------------------------------------
 
-    def on(self, effects: c.Effects) -> None:
+    def on(self, effects: c.Effects, ledger: Ledger) -> None:
+        """``ledger`` has just applied the entry."""
         for command, answer in zip(effects.proposal.commands, effects.answers, strict=True):
             rule = self._rules.get(type(command))
             if rule is not None and isinstance(answer, c.Done):
                 text = f"{type(command).__name__} {command.name}"  # type: ignore[union-attr]
                 self._record.note("ledger", "SCHEDULE", None, f"{effects.index}: {text} {_short(command)}")
-                rule(command, effects.index)
+                rule(command, effects.index, ledger)
 
-    def _put(self, command: c.PutSchedule, index: int) -> None:
+    def _put(self, command: c.PutSchedule, index: int, ledger: Ledger) -> None:
         self._by.add(command.by)
+        overlap = command.overlap if ledger.version >= 6 else "allow"
         known = self.known.get(command.name)
         if known is None:
-            self.known[command.name] = Known(command.timetable, command.owner, index, command.now_ms)
-        elif known.timetable != command.timetable:
+            self.known[command.name] = Known(
+                command.timetable, command.owner, index, command.now_ms, overlap=overlap
+            )
+        elif (known.timetable, known.overlap) != (command.timetable, overlap):
             if known.timetable.when != command.timetable.when:
                 known.since_ms = max(known.since_ms, command.now_ms)
-            known.timetable, known.revision = command.timetable, index
+            known.timetable, known.overlap, known.revision = command.timetable, overlap, index
 
-    def _delete(self, command: c.DeleteSchedule, index: int) -> None:
+    def _delete(self, command: c.DeleteSchedule, index: int, ledger: Ledger) -> None:
         self._by.add(command.by)
         self.known.pop(command.name, None)
         # The tasks of decided firings that are not in the log yet may still be appended, but need not.
@@ -133,14 +147,14 @@ class ExpectedFirings:
             firing: timetable for firing, timetable in self.owed.items() if firing[0] != command.name
         }
 
-    def _pause(self, command: c.PauseSchedule, index: int) -> None:
+    def _pause(self, command: c.PauseSchedule, index: int, ledger: Ledger) -> None:
         self._by.add(command.by)
         known = self.known[command.name]
         if known.paused and not command.paused:
             known.since_ms = max(known.since_ms, command.now_ms)
         known.paused = command.paused
 
-    def _fire(self, command: c.Fire, index: int) -> None:
+    def _fire(self, command: c.Fire, index: int, ledger: Ledger) -> None:
         name, at_ms = command.name, command.at_ms
         known = self.known.get(name)
         what = f"schedule {name} fires for {at_ms}"
@@ -168,7 +182,7 @@ class ExpectedFirings:
                 self._wrong(f"{what}, and nobody asked for it")
             elif all(why):
                 self._wrong(f"{what}: {why[0]}")
-            self._take(known, command)
+            self._take(known, command, ledger)
 
     def _unfit(self, known: Known, command: c.Fire, now_ms: int, after_ms: int) -> str:
         """Returns why this firing was wrong at ``now_ms``, given the schedule's catch_up; "" if it was right. Times
@@ -189,15 +203,37 @@ class ExpectedFirings:
             )
         return "" if is_right else said
 
-    def _take(self, known: Known, command: c.Fire) -> None:
+    def _check_overlap(self, known: Known, firing: Firing, has_task: bool) -> None:
+        name, at_ms = firing
+        last = self._ids.get((name, known.task_ms))  # None if its task is not in the log yet
+        life = self._lives.get(last) if last is not None else None
+        is_open = bool(known.task_ms) and (life is None or life.state not in TERMINAL)
+        is_in_the_way = known.overlap == "skip" and is_open
+        stands = f"the task for {known.task_ms} is {life.state.value if life else 'new'}"
+        if has_task and is_in_the_way and known.is_task_noted:
+            self._wrong(f"schedule {name} skips overlaps, but fires for {at_ms} while {stands}")
+        elif not has_task and not is_in_the_way:
+            self._wrong(f"schedule {name} leaves {at_ms} out: its overlap is {known.overlap}, and {stands}")
+        elif not has_task:
+            self._record.reached.add(
+                f"firing skipped behind a task that is {life.state.value if life else 'new'}"
+            )
+
+    def _take(self, known: Known, command: c.Fire, ledger: Ledger) -> None:
         firing = command.name, command.at_ms
         reached = self._record.reached
         if known.times(command.at_ms)[0] < command.at_ms:
             reached.add(f"firings left out: {known.timetable.catch_up}")
         known.passed_ms = command.at_ms
         known.decided.add(command.at_ms)
-        if command.runs:
+        if not command.runs:
+            return
+        has_task = firing in ledger.firings
+        self._check_overlap(known, firing, has_task)
+        known.skipped += not has_task
+        if has_task:
             known.fired += 1
+            known.task_ms, known.is_task_noted = command.at_ms, ledger.version >= 6
             reached.add(f"firing: {known.timetable.catch_up}")
             self.owed.setdefault(firing, known.timetable)
             self._tasks[firing] = known.timetable
@@ -241,26 +277,40 @@ class ExpectedFirings:
         known = self.known.get(name)
         return known is not None and not known.paused and bool(known.times(wall_ms))
 
-    def compare(self, node: str, schedules: Any, firings: Any) -> None:
+    def compare(self, node: str, ledger: Ledger) -> None:
         """Compares a node's ledger with what is known here, when everything has ended."""
         mine = {
-            name: (known.timetable, known.paused, known.revision, known.since_ms, known.passed_ms)
+            name: (
+                known.timetable,
+                known.paused,
+                known.revision,
+                known.since_ms,
+                known.passed_ms,
+                known.skipped,
+            )
             for name, known in self.known.items()
         }
         its = {
-            name: (each.timetable, each.paused, each.revision, each.since_ms, each.fired_ms)
-            for name, each in schedules.items()
+            name: (
+                each.timetable,
+                each.paused,
+                each.revision,
+                each.since_ms,
+                each.fired_ms,
+                ledger.overlap(name).skipped,
+            )
+            for name, each in ledger.schedules.items()
         }
-        if mine != its or firings:
-            self._wrong(f"{node} has schedules {its} and firings {list(firings)}, and not {mine}")
+        if mine != its or ledger.firings:
+            self._wrong(f"{node} has schedules {its} and firings {list(ledger.firings)}, and not {mine}")
 
 
 def _short(command: Any) -> str:
     match command:
         case c.Fire(_, revision, at_ms, runs, missed):
             return f"for {at_ms} of revision {revision}, runs {runs}, missed {missed}"
-        case c.PutSchedule(_, timetable, _, by, now_ms):
-            return f"{timetable.when} {timetable.handler} {timetable.catch_up} by {by} at {now_ms}"
+        case c.PutSchedule(_, timetable, _, by, now_ms, overlap):
+            return f"{timetable.when} {timetable.handler} {timetable.catch_up} {overlap} by {by} at {now_ms}"
         case c.PauseSchedule(_, paused, by, now_ms):
             return f"{'paused' if paused else 'resumed'} by {by} at {now_ms}"
         case _:

@@ -77,7 +77,7 @@ class Judge(RunRecord):
         self.expected_dependents = ExpectedDependents(self.lives, self.reached)
         self.expected_losses = ExpectedLosses(self)
         self.expected_workers = ExpectedWorkers(self, self.lives)
-        self.timetables = ExpectedFirings(self, late_ms)
+        self.timetables = ExpectedFirings(self, late_ms, self.lives)
         self.retry_due_ms: dict[TaskId, int] = {}
         self._log = log
         self._happened = happened
@@ -144,7 +144,7 @@ class Judge(RunRecord):
                 self._once(effects)
                 self._measured(effects.proposal)
                 self._decided(effects, ledger)
-                self.timetables.on(effects)
+                self.timetables.on(effects, ledger)
             self._time_passed(ledger.now_ms)
         if index % DIGEST_EVERY == 0:
             self.digest(node, index, ledger)

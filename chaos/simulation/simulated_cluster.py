@@ -113,9 +113,10 @@ class SimulatedCluster:
         if draw.random() < 0.12:
             world.deploy()
             names = (*names, CODED)
-        if world.options.fault in (FIRING, ALL_DOWN):
+        if world.options.fault in (FIRING, ALL_DOWN) or world.options.overlaps:
             names = ("a", "b")
-        people: list[SimulatedUser] = [Planner(clients, name) for name in names]
+        is_hasty = world.options.overlaps or self.seed % 13 == 12
+        people: list[SimulatedUser] = [Planner(clients, name, is_hasty) for name in names]
         if draw.random() < 0.3 or world.options.fault == MOVING:
             people.append(Postponer(clients))
         if world.options.members:
@@ -309,7 +310,7 @@ class SimulatedCluster:
             except LedgerCorrupt as error:
                 judge.violated(10, f"the ledger of {name} contradicts itself: {error}")
                 return
-            judge.timetables.compare(name, ledger.schedules, ledger.firings)
+            judge.timetables.compare(name, ledger)
             if self.world.options.long_lives:
                 continue  # the ledger has forgotten tasks, so its counters are lower
             counts = ledger.counts()

@@ -47,6 +47,7 @@ RETRIES = {info.name: info.retries for info in (*HANDLERS, *PARTNER_HANDLERS)}
 CODED = "count"
 """The handler for which the code may declare a schedule."""
 EVERY_MS = (300, 700, 1100, 1900)
+HASTY_MS = (100, 130)
 CATCH_UPS = ("none", "latest", "all")
 
 
@@ -79,12 +80,18 @@ def with_partner(seed: int) -> tuple[HandlerInfo, ...]:
     return tuple(replace(info, queues=(queue,)) for info in (*HANDLERS, *limited))
 
 
+def overlap_of(when: str, catch_up: str) -> str:
+    """Returns "skip" for short intervals, because their tasks overlap most often."""
+    is_short = when in (f"every {ms}ms" for ms in (*HASTY_MS, *EVERY_MS[:2]))
+    return "skip" if is_short and catch_up != "all" else "allow"
+
+
 def with_schedule(handlers: tuple[HandlerInfo, ...], draw: random.Random) -> tuple[HandlerInfo, ...]:
     """Returns the handlers of a version of the application that declares a schedule."""
     when, catch_up = f"every {draw.choice(EVERY_MS)}ms", draw.choice(CATCH_UPS)
+    options = {"schedule": when, "catch_up": catch_up, "overlap": overlap_of(when, catch_up)}
     return tuple(
-        msgspec.structs.replace(info, schedule=when, catch_up=catch_up) if info.name == CODED else info
-        for info in handlers
+        msgspec.structs.replace(info, **options) if info.name == CODED else info for info in handlers
     )
 
 

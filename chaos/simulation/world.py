@@ -87,6 +87,10 @@ class RunOptions:
     """Single tasks are submitted in bursts, so that nodes join them. Without this option that happens in every
     fifth seed."""
 
+    overlaps: bool = False
+    """Schedules with overlap="skip" fire faster than their tasks end. Without this option that happens in every
+    13th seed, if it has schedules."""
+
     economy: bool = False
     """The leader begins its economy (raft/consensus/economy.py) also with few entries. Without this option that
     happens in two of five seeds."""

@@ -340,6 +340,10 @@ class InMemoryCluster:
         """Returns the ids of the tasks that a handler's schedule has submitted so far, in their order."""
         return [id_text(task_id) for task_id in self._schedules.fired.get(task.handler.name, ())]
 
+    def skipped(self, task: Submitter[Any, Any]) -> int:
+        """Returns how many times of a handler's schedule ``overlap="skip"`` has left out so far."""
+        return self._world.ledger.overlap(task.handler.name).skipped
+
     # --- steering ---------------------------------------------------------------------------------------------
 
     def pause(self, queue: str = "default") -> None:

@@ -30,6 +30,7 @@ class ScheduleRow(msgspec.Struct, kw_only=True):
     body: Any
     ttr_ms: int
     catch_up: str
+    overlap: str
     owner: str
     by: str | None
     paused: bool
@@ -38,11 +39,15 @@ class ScheduleRow(msgspec.Struct, kw_only=True):
     next: str | None
     fired: int
     missed: int
+    skipped: Annotated[int, Meta(description="how many times `overlap` has left out")]
+    last_skipped: str | None
+    skipped_behind: Annotated[str | None, Meta(description="the task that had not ended then")]
     error: str | None
 
 
 def _row(node: NodeApi, name: str, known: Schedule) -> ScheduleRow:
-    timetable = known.timetable
+    timetable, overlap = known.timetable, node.ledger.overlap(name)
+    last_ms = overlap.task_ms if overlap.skipped_ms == known.fired_ms else known.fired_ms
     coming, error = None, None
     try:
         coming = next_firing_ms(known, schedules.parse(timetable.when, timetable.zone))
@@ -52,8 +57,9 @@ def _row(node: NodeApi, name: str, known: Schedule) -> ScheduleRow:
         name=name, schedule=timetable.when, tz=timetable.zone or None, handler=timetable.handler,
         queue=timetable.queue, body=change_schedules.shown_body(node, timetable), ttr_ms=timetable.ttr_ms,
         catch_up=timetable.catch_up, owner=known.owner, by=known.by or None, paused=known.paused,
-        revision=known.revision, last=when(known.fired_ms), next=when(coming or 0), fired=known.fired,
-        missed=known.missed, error=error,
+        revision=known.revision, last=when(last_ms), next=when(coming or 0), fired=known.fired,
+        missed=known.missed, error=error, overlap=overlap.rule, skipped=overlap.skipped,
+        last_skipped=when(overlap.skipped_ms), skipped_behind=id_text(overlap.behind) if overlap.behind else None,
     )  # fmt: skip
 
 
@@ -167,8 +173,8 @@ class FiredAnswer(msgspec.Struct):
 async def fire_schedule(node: NodeApi, request: web.Request, name: str, body: FiringBody) -> FiredAnswer:
     """Fire once more, now
 
-    Submits the schedule's task, even if the schedule is paused. Its times do not change. With an `id` of your own
-    (POST /v1/ids), asking again is safe.
+    Submits the schedule's task, even if the schedule is paused or its last task has not ended. Its times do not
+    change. With an `id` of your own (POST /v1/ids), asking again is safe.
     """
     task_id = read_id(body.id, "id") if body.id is not None else None
     fired = await change_schedules.fire(node, request.app[BLOCKS], name, task_id, body.name())

@@ -19,6 +19,9 @@ A firing is *missed* if it is overdue by more than ``late_ms``, because there wa
 ``catch_up`` decides about all overdue firings of the schedule: none runs, or the latest, or all (at most the
 latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all of them fire late.
 
+The ledger itself leaves out the firings that would overlap (raft/ledger/overlaps.py). A ledger below version 6
+cannot, so the application's schedules fire as with overlap="allow" until it is raised, and a note says so.
+
 The firing is in the ledger before its task is appended, because the schedule may have changed while the leader was
 suspended.
 """
@@ -34,6 +37,7 @@ from typing import Any, Final
 
 from attrs import define, field
 
+from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidSchedule, LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
@@ -50,9 +54,9 @@ from oncekeeper.raft.ledger.commands import (
     Timetable,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.raft.ledger.state import Firing, Schedule
 from oncekeeper.schedules import Timing, parse
-from oncekeeper.submits.firing_ids import firing_id
 from oncekeeper.worker.messages import HandlerInfo
 
 _log = logging.getLogger("oncekeeper.schedules")
@@ -64,6 +68,7 @@ UNTRIED_MAX: Final = 30  # the most turns for which a queue is skipped after a f
 LOOK_MS: Final = 1_000  # how often the wall clock is looked at: it may jump
 SLICE: Final = 64  # schedules to compute before the event loop may serve Raft
 DECLARED: Final = "code"
+_OLD_LEDGER: Final = "overlap of schedules"
 
 
 def firing_task(firing: Firing, now_ms: int) -> TaskBatch:
@@ -148,8 +153,10 @@ def declarations(
     changes: list[PutSchedule | DeleteSchedule] = []
     for name, timetable in wanted.items():
         known = ledger.schedules.get(name)
-        if known is None or known.timetable != timetable or known.owner != DECLARED:
-            changes.append(PutSchedule(name, timetable, DECLARED, by, now_ms))
+        overlap = handlers[name].overlap if ledger.version >= OVERLAPS_SINCE else "allow"
+        is_same = known is not None and (known.timetable, known.owner) == (timetable, DECLARED)
+        if not is_same or ledger.overlap(name).rule != overlap:
+            changes.append(PutSchedule(name, timetable, DECLARED, by, now_ms, overlap))
     for name, known in ledger.schedules.items():
         if known.owner == DECLARED and name not in wanted:
             changes.append(DeleteSchedule(name, DECLARED, by))
@@ -205,6 +212,9 @@ class ScheduleFirer:
     _next: dict[str, tuple[Schedule, int | None]] = field(factory=dict, init=False)
     _unwritable: dict[str, _Pause] = field(factory=dict, init=False)
     """Queues whose last firings could not be written."""
+    _skipping: dict[str, Timetable] = field(factory=dict, init=False)
+    """The declared schedules with overlap="skip" that wait for the ledger's version."""
+    _awaits_version = False
 
     # --- start and stop --------------------------------------------------------------------------------------
 
@@ -221,6 +231,37 @@ class ScheduleFirer:
         changes = declarations(self._ledger, handlers, f"node {self._node}", self._wall_ms())
         if changes:
             self._spawn(self._put(changes))
+        if self._ledger.version < OVERLAPS_SINCE or self._awaits_version:
+            self._defer_skipping(handlers)
+
+    def _defer_skipping(self, handlers: Mapping[str, HandlerInfo]) -> None:
+        self._skipping = {
+            name: each for name, each in declared(handlers).items() if handlers[name].overlap == "skip"
+        }
+        self._notes.pop(_OLD_LEDGER, None)
+        if self._skipping:
+            self._notes[_OLD_LEDGER] = (
+                f'overlap="skip" of {", ".join(sorted(self._skipping))} has no effect until the upgrade is '
+                "finished: oncekeeper cluster upgrade --finish"
+            )
+            if not self._awaits_version:
+                self._awaits_version = True
+                self._spawn(self._skip_when_possible())
+
+    async def _skip_when_possible(self) -> None:
+        while self._ledger.version < OVERLAPS_SINCE:
+            await asyncio.sleep(LOOK_MS / 1000)
+        self._awaits_version = False
+        self._notes.pop(_OLD_LEDGER, None)
+        known, by = self._ledger.schedules, f"node {self._node}"
+        # A node that started later may have changed or deleted a schedule. Its code decides.
+        await self._put(
+            [
+                PutSchedule(name, timetable, DECLARED, by, self._wall_ms(), "skip")
+                for name, timetable in self._skipping.items()
+                if name in known and known[name].timetable == timetable
+            ]
+        )
 
     async def _put(self, changes: Sequence[PutSchedule | DeleteSchedule]) -> None:
         for at in range(0, len(changes), DECIDED_MAX):

@@ -1,7 +1,8 @@
 """Puts, pauses and deletes schedules by hand, and fires a schedule by hand.
 
 A change is one ledger command. Firing by hand does not change the schedule's times: it submits the same task once
-more, under an id of its own. If the client chooses that id, it can safely ask again.
+more, under an id of its own. If the client chooses that id, it can safely ask again. ``overlap`` neither stops
+that task nor waits for it.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from oncekeeper.message.envelope import Message, check_body, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
+from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.submit import IdBlocks, check_messages, submit
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
 from oncekeeper.raft.ledger.state import Schedule
 
 BY_HAND = "hand"
@@ -42,6 +45,10 @@ class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     queue: str | None = None
     ttr_ms: int = 0
     catch_up: str = "latest"
+    overlap: Annotated[
+        str,
+        msgspec.Meta(description="`skip`: a time is left out while the task of the last one has not ended"),
+    ] = "allow"
     revision: Revision = None
     is_new: bool = False  # a remote worker may bring the handler later
 
@@ -83,12 +90,17 @@ def _sealed(node: NodeApi, name: str, body: bytes) -> bytes:
 async def put(node: NodeApi, name: str, wanted: WantedSchedule, by: str) -> Schedule:
     """Makes a schedule, or changes it. Raises ApiError 400 for a wrong field, and as ``change``."""
     timetable = await _timetable(node, name, wanted)
+    if wanted.overlap != "allow":
+        await await_version(node, OVERLAPS_SINCE, "overlap", "overlap")
     if wanted.revision is not None:
         await _must_be_fresh(node)
         known = node.ledger.schedules.get(name)
-        if known is None or known.timetable != timetable:  # otherwise the request may be a repetition
+        is_same = known is not None and known.timetable == timetable
+        if (
+            not is_same or node.ledger.overlap(name).rule != wanted.overlap
+        ):  # otherwise it may be a repetition
             _check_revision(name, known, wanted.revision)
-    await change(node, name, PutSchedule(name, timetable, BY_HAND, by, wall_ms()))
+    await change(node, name, PutSchedule(name, timetable, BY_HAND, by, wall_ms(), wanted.overlap))
     return find(node, name)
 
 
@@ -192,6 +204,7 @@ async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timeta
     """Checks all that a schedule needs. Raises ApiError 400 that names the wrong field."""
     try:
         line, zone, catch_up = schedules.check(wanted.schedule, wanted.tz, wanted.catch_up)
+        schedules.check_overlap(wanted.overlap, catch_up)
     except InvalidSchedule as error:
         raise ApiError(400, str(error), error.field) from None
     info = node.handlers.get(wanted.handler)

@@ -114,6 +114,11 @@ def _of_ledger(node: NodeApi, now_ms: int) -> Found:
         "rulings_total": node.counts.rulings,
         "schedule_fired_total": {name: known.fired for name, known in sorted(ledger.schedules.items())},
         "schedule_missed_total": {name: known.missed for name, known in sorted(ledger.schedules.items())},
+        "schedule_skipped_total": {name: ledger.overlap(name).skipped for name in sorted(ledger.schedules)},
+        "schedule_held_seconds": {
+            name: (ledger.now_ms - each.held_since_ms) / 1000
+            for name, each in ledger.held_schedules().items()
+        },
     }
     runs = ledger.suspects(None, HELD_LOOKED_AT) if counts.held else ()
     if since := [run.suspect.since_ms for run in runs if run.suspect.held_by]:

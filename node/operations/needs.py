@@ -27,6 +27,15 @@ class NodeSummary(msgspec.Struct, frozen=True):
     lacks: str = ""
 
 
+class HeldSchedule(msgspec.Struct, frozen=True):
+    """A schedule that has left out ``skipped`` firings in the last ``for_ms``, because ``task`` has not ended."""
+
+    name: str
+    task: str
+    skipped: int
+    for_ms: int
+
+
 class Status(msgspec.Struct, frozen=True):
     """What the console reads of ``GET /v1/status``."""
 
@@ -40,6 +49,7 @@ class Status(msgspec.Struct, frozen=True):
     """Empty in an answer of release 107214b7."""
     stuck: tuple[Stall, ...] = ()
     faults: dict[str, str] = {}
+    held_schedules: tuple[HeldSchedule, ...] = ()
 
 
 class SuspectSummary(msgspec.Struct, frozen=True):
@@ -122,6 +132,7 @@ COMMANDS = {
     "cause": "oncekeeper task list --state dead --cause {search}",
     "dead": "oncekeeper task list --state dead",
     "late": "oncekeeper task list --state waiting --queue {search}",
+    "schedule": "oncekeeper why {search}",
     "node": "oncekeeper nodes",
     "note": "oncekeeper nodes",
     "queue": "oncekeeper queue resume {search}",
@@ -181,6 +192,7 @@ def needs(
             title = f"Tasks of queue {queue.queue} have waited for more than ten minutes"
             detail = f"It has {counted(queue.running, 'running task')}."
             yield Need("late", title, detail, 1, queue.oldest_ms_ago, queue.queue)
+    yield from _of_schedules(status)
     for name in status.unreachable:
         if fault := status.faults.get(name):
             yield Need("node", f"{name} answers with an error", f"It runs, but {fault}.")
@@ -202,6 +214,17 @@ def needs(
             yield Need(
                 "queue", f"Queue {queue.queue} is paused", by, 1, queue.since_ms_ago, search=queue.queue
             )
+
+
+def _of_schedules(status: Status) -> Iterator[Need]:
+    for held in status.held_schedules:
+        if held.for_ms > LATE_MS:
+            detail = (
+                f"It has left out {counted(held.skipped, 'time')} behind task {held.task}. If that task is lost, "
+                f"or shall not run: oncekeeper task cancel {held.task}"
+            )
+            title = f"Schedule {held.name} does not fire, because its last task has not ended"
+            yield Need("schedule", title, detail, 1, held.for_ms, held.task)
 
 
 def _of_log(status: Status) -> Iterator[Need]:

@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta
 
+from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import InvalidSchedule
 from oncekeeper.log.port import TaskLog
@@ -28,9 +29,8 @@ from oncekeeper.node.operations.search_history import of_files
 from oncekeeper.node.operations.search_waiting import shown_state
 from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.node.operations.wanted_tasks import TaskRow, WantedTasks
-from oncekeeper.raft.ledger.state import Schedule
+from oncekeeper.raft.ledger.state import Overlap, Schedule
 from oncekeeper.schedules import Timing, parse
-from oncekeeper.submits.firing_ids import firing_id
 from oncekeeper.text.words import state_name
 
 LAST = 10
@@ -70,7 +70,10 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
         timing = parse(known.timetable.when, known.timetable.zone)
     except InvalidSchedule:
         timing = None  # the schedule's own `error` says why
-    times = await asyncio.to_thread(_past_times, known, timing)  # it may have to go through many times
+    overlap = node.ledger.overlap(name)
+    times = await asyncio.to_thread(
+        _past_times, known, overlap, timing
+    )  # it may have to go through many times
     fired = {firing_id(name, at_ms): at_ms for at_ms in times}
     recent, silent = await _recent(node, known.timetable.handler)
     others = await node.with_log(partial(_submitted, name, [each for each in recent if each not in fired]))
@@ -101,12 +104,16 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
     return RunsAnswer(last, coming, sorted(silent), faults_of(silent))
 
 
-def _past_times(known: Schedule, timing: Timing | None) -> set[int]:
+def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set[int]:
     """Returns the last times at which the schedule may have fired."""
     if not known.fired:
         return set()
-    count = min(LOOKED_AT, known.fired + known.missed + LAST)  # a pause counts neither as fired nor as missed
-    return {known.fired_ms, *(timing.overdue(0, known.fired_ms, count)[0] if timing is not None else ())}
+    # Any number of times may have been left out since the last task.
+    last_ms = overlap.task_ms or known.fired_ms
+    count = min(
+        LOOKED_AT, known.fired + known.missed + overlap.skipped + LAST
+    )  # no counter has those of a pause
+    return {last_ms, *(timing.overdue(0, last_ms, count)[0] if timing is not None else ())}
 
 
 async def _recent(node: NodeApi, handler: str) -> tuple[list[TaskId], dict[str, str]]:

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import msgspec
 
+from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import (
@@ -42,6 +43,7 @@ from oncekeeper.node.api import (
 from oncekeeper.node.operations.backlog import OpenTasks, Positions, backlogs, estimate, positions_of, total
 from oncekeeper.node.operations.clocks import clock_notes
 from oncekeeper.node.operations.disks import status_with_disks
+from oncekeeper.node.operations.needs import HeldSchedule
 from oncekeeper.node.operations.node_rows import NodeRow, node_row
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.operations.texts import State
@@ -110,6 +112,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     faults: Faults = {}
     remote_workers: WorkersSummary | None = None
     """Null if the cluster has never had any, and needs none."""
+    held_schedules: list[HeldSchedule] = []
+    """They leave out firings, because their last task has not ended."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -192,6 +196,10 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         stuck=by_cause(stall for report in reports for stall in report.stalls),
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
         remote_workers=summary_of(worker_rows(node)) if has_remote_workers(node) else None,
+        held_schedules=[
+            HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)
+            for name, each in node.ledger.held_schedules().items()
+        ],
     )  # fmt: skip
 
 

@@ -141,6 +141,8 @@ gauge     remote_workers{state release code}        remote workers of this node;
 counter   rulings_total{source verdict}             suspects that were settled (the same on all nodes)
 counter   schedule_fired_total{schedule}            firings of schedules (the same on all nodes)
 counter   schedule_missed_total{schedule}           firings that `catch_up` left out (the same on all nodes)
+counter   schedule_skipped_total{schedule}          firings that `overlap` left out (the same on all nodes)
+gauge     schedule_held_seconds{schedule}           how long one task has held it back (the same on all nodes)
 gauge     start_time_seconds                        when the node started
 counter   suspects_total{reason}                    tasks that became suspects (the same on all nodes)
 gauge     takes_work                                1 if the node takes tasks

@@ -35,14 +35,17 @@ def app_of(celery: Celery) -> App:
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
     clients.served[url] = app
-    runners = dict(_declare(app, worker, task) for task in celery.tasks.values())
-    endings.declare(app, worker, runners)
+    runners = dict(_declare(app, worker, TaskRunner(app, worker, task)) for task in celery.tasks.values())
     if beat.has_rows(celery):
         from oncekeeper.celery import beat_rows  # not at the top: it needs Django
 
         beat_rows.declare(celery, app)
     else:
-        beat.declare(celery, app)
+        runners |= (
+            _declare(app, worker, TaskRunner(app, worker, entry.task, entry.call), **entry.options)
+            for entry in beat.declare(celery, app)
+        )
+    endings.declare(app, worker, runners)
 
     @app.worker_start
     def start() -> None:
@@ -54,16 +57,16 @@ def app_of(celery: Celery) -> App:
     return app
 
 
-def _declare(app: App, worker: CeleryWorker, task: Any) -> tuple[str, TaskRunner]:
-    runner, conf = TaskRunner(app, worker, task), worker.app.conf
+def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) -> tuple[str, TaskRunner]:
+    """``others``: options of the handler that replace the usual ones."""
+    task, conf = runner.task, worker.app.conf
 
     def handler(args: Any = (), kwargs: Any = None, id: str = "", celery: Any = None) -> Any:
         return runner.run(CeleryCall(args, kwargs or {}, id, celery or {}))
 
     queue = getattr(task, "queue", None) or conf.task_default_queue
     declared = app.task(
-        name=fit(task.name),
-        queue=fit(getattr(queue, "name", queue)),
+        **{"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), **others},
         kind="io" if worker.has_threads else None,
         isolate=not worker.has_threads,
         ttr=ttr_of(task.time_limit) or "none",

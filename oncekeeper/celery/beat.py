@@ -4,25 +4,33 @@ Each entry of ``beat_schedule`` becomes a handler with a schedule, so the cluste
 once. The handler calls ``apply_async`` as beat does. That call belongs to the handler's task, and is stored once
 with its end, so the handler may run again after a crash.
 
+Such a handler ends long before the task that it has sent. So an entry with ``"options": {"overlap": "skip"}`` gets
+a handler that runs the Celery task itself (``DirectEntry``).
+
 With django-celery-beat the entries are rows of a database. See beat_rows.py.
 """
 
 from __future__ import annotations
 
+import base64
 import logging
 import sys
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby
 from typing import Any, Final
 
 from celery import Celery
 from celery.backends.base import DisabledBackend
-from celery.beat import ScheduleEntry, Scheduler
+from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from celery.schedules import crontab, schedule
+from kombu import serialization
+from kombu.exceptions import KombuError
 from tzlocal import get_localzone_name
 
 from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task, every
+from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import OWN_QUEUE, fit
 from oncekeeper.celery.sends import Sends
 
@@ -43,21 +51,37 @@ _IN_CODE: Final = {
 _IN_ROWS: Final = {"django", *(f"django_celery_beat.schedulers{dot}DatabaseScheduler" for dot in ":.")}
 
 
-def declare(celery: Celery, app: App) -> None:
-    """Adds the handlers that send Celery's periodic tasks to ``app``. Raises ApplicationError, which names each
-    entry that cannot be kept."""
+@dataclass(frozen=True)
+class DirectEntry:
+    """An entry whose firings run ``task`` with ``call``. ``options`` replace those of the task's own handler."""
+
+    task: Any
+    call: CeleryCall
+    options: Mapping[str, Any]
+
+
+def declare(celery: Celery, app: App) -> list[DirectEntry]:
+    """Adds the handlers that send Celery's periodic tasks to ``app``, and returns the entries that need another
+    kind of handler. Raises ApplicationError, which names each entry that cannot be kept."""
     entries = dict(celery.conf.beat_schedule)
     if celery.conf.result_expires and _needs_cleanup(celery):
         cleanup = {"task": "celery.backend_cleanup", "schedule": crontab("0", "4")}
         entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expires": 12 * 3600}})
-    wrong = []
+    wrong, direct = [], []
     for name, fields in entries.items():
         try:
-            _declare_entry(celery, app, ScheduleEntry(**{**fields, "name": name, "app": celery}))
-        except (TypeError, ValueError, AttributeError, InvalidHandler, InvalidSchedule) as error:
+            entry = ScheduleEntry(**{**fields, "name": name, "app": celery})
+            if not isinstance(entry.task, str) or entry.schedule is None:
+                raise ValueError('needs "task", the name of a task, and "schedule"')
+            if entry.options.get("overlap", "allow") == "allow":
+                _declare_entry(celery, app, entry)
+            else:
+                direct.append(_direct_entry(celery, entry))
+        except (TypeError, ValueError, AttributeError, KombuError, InvalidHandler, InvalidSchedule) as error:
             wrong.append(f"beat_schedule[{name!r}]: {error}")
     if wrong:
         raise ApplicationError("\n".join(wrong))
+    return direct
 
 
 def has_rows(celery: Celery) -> bool:
@@ -82,9 +106,42 @@ def _needs_cleanup(celery: Celery) -> bool:
     return not isinstance(celery.backend, DisabledBackend) and not celery.backend.supports_autoexpire
 
 
+def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:
+    """Raises ValueError for what only ``apply_async`` could do, because no message is sent."""
+    options, args, kwargs = dict(entry.options), tuple(entry.args or ()), dict(entry.kwargs or {})
+    if (overlap := options.pop("overlap")) != "skip":
+        raise ValueError(f"overlap must be one of allow, skip, not {overlap!r}")
+    if (task := celery.tasks.get(entry.task)) is None:
+        raise ValueError(f"overlap needs a task of this application, and {entry.task} is none")
+    queue, expires = options.pop("queue", None) or getattr(task, "queue", None), options.pop("expires", None)
+    if options:
+        raise ValueError(f"overlap goes only with the options queue and expires, not with {min(options)}")
+    if not isinstance(expires, int | float | None):
+        raise ValueError("with overlap, expires must be a number of seconds")
+    if any(isinstance(each, BeatLazyFunc) for each in (*args, *kwargs.values())):
+        raise ValueError("overlap does not go with BeatLazyFunc: let the task compute that argument")
+    if celery.conf.beat_cron_starting_deadline is not None and isinstance(entry.schedule, crontab):
+        raise ValueError("overlap does not go with beat_cron_starting_deadline")
+    when, zone = timing(entry.schedule)
+    queue = celery.amqp.router.route({"queue": queue} if queue else {}, task.name, args, kwargs)["queue"].name
+    content_type, encoding, body = serialization.dumps((args, kwargs, {}), task.serializer)
+    raw = body.encode(encoding) if isinstance(body, str) else body
+    message = {
+        "body": [content_type, encoding, base64.b64encode(raw).decode()],
+        "headers": {"celery_beat_task": True},
+        "delivery": {"exchange": "", "routing_key": queue},  # Celery sends a retry there
+    }
+    own = {"name": _name_of(entry), "queue": fit(queue), "expires": expires}
+    return DirectEntry(
+        task, CeleryCall(celery=message), {**own, "schedule": when, "tz": zone, "overlap": overlap}
+    )
+
+
+def _name_of(entry: ScheduleEntry) -> str:
+    return f"beat:{fit(str(entry.name))}"
+
+
 def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry) -> None:
-    if not isinstance(entry.task, str) or entry.schedule is None:
-        raise ValueError('needs "task", the name of a task, and "schedule"')
     when, zone = timing(entry.schedule)
 
     def send_entry() -> None:
@@ -93,7 +150,7 @@ def _declare_entry(celery: Celery, app: App, entry: ScheduleEntry) -> None:
         else:
             send(celery, app, entry)
 
-    app.task(name=f"beat:{fit(str(entry.name))}", schedule=when, tz=zone, **OPTIONS)(send_entry)
+    app.task(name=_name_of(entry), schedule=when, tz=zone, **OPTIONS)(send_entry)
 
 
 def send(celery: Celery, app: App, entry: ScheduleEntry) -> None:

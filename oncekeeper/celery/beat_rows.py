@@ -77,6 +77,11 @@ class BeatRows:
             entries.setdefault("celery.backend_cleanup", {**cleanup, "options": {"expire_seconds": 43_200}})
         kinds = tuple(kind for kind, _, _ in self._entry.model_schedules)
         for name, fields in entries.items():
+            if (fields.get("options") or {}).get("overlap", "allow") != "allow":
+                raise ApplicationError(
+                    f"beat_schedule[{name!r}]: the rows of django-celery-beat cannot have overlap: remove the "
+                    "entry and its row, and use `oncekeeper schedule put --overlap skip`"
+                )
             if not isinstance(maybe_schedule(fields.get("schedule"), app=self._celery), kinds):
                 raise ApplicationError(
                     f"beat_schedule[{name!r}]: django-celery-beat cannot store the schedule "

@@ -60,8 +60,10 @@ _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
 
 
 class TaskRunner:
-    def __init__(self, app: App, worker: CeleryWorker, task: Any) -> None:
+    def __init__(self, app: App, worker: CeleryWorker, task: Any, usual: CeleryCall | None = None) -> None:
+        """``usual`` is the call for tasks without arguments, such as those of a schedule."""
         self.task = task
+        self._usual = usual
         self.recording: Recording = lambda _: nullcontext()
         self._app = app
         self._worker = worker
@@ -117,6 +119,8 @@ class TaskRunner:
         return sending(self._app, self.task.backend, arguments, task_id, is_repeated)
 
     def request(self, arguments: CeleryCall, task_id: str, is_redelivered: bool = False) -> Request:
+        if self._usual is not None and not (arguments.args or arguments.kwargs or arguments.celery):
+            arguments = self._usual
         arguments = msgspec.structs.replace(arguments, id=arguments.id or task_id)
         message = message_of(self.task.name, arguments, self._worker.accept, is_redelivered)
         return self._request_class(

@@ -32,7 +32,7 @@ __all__ = ["OncekeeperBackend", "task_options"]
 F = TypeVar("F", bound=Callable[..., Any])
 
 _ID = re.compile(r"k[0-9a-f]{32}")  # not numbers: a visitor of the site could guess them
-_NOT_OURS = ("name", "queue", "priority", "schedule", "tz", "catch_up")
+_NOT_OURS = ("name", "queue", "priority", "schedule", "tz", "catch_up", "overlap")
 
 
 def task_options(

@@ -372,6 +372,9 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     owner: str  # "code": the application's code declares it; "hand": people made it
     by: str
     now_ms: int  # epoch time, by the clock of the node that proposes it
+    overlap: str = (
+        "allow"  # "skip": a firing is left out while the task of the last one has not ended. Version 6
+    )
 
 
 class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
@@ -400,6 +403,7 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
 
     The ledger keeps the firing with its task until ``Launched`` reports that the task is in the task log. So if the
     leader dies in between, the next leader appends the task as it was decided, even if the schedule has changed.
+    The answer is also Done if the ledger leaves the firing out because of ``overlap``.
     """
 
     name: str

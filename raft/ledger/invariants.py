@@ -114,6 +114,7 @@ def _check_schedules(state: LedgerState) -> None:
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")
+    _require(state.overlaps.keys() <= state.schedules.keys(), "the overlap of a deleted schedule is kept")
     _require(len(state.firings) <= state.settings.firings_max, "there are more firings than firings_max")
     for (name, at_ms), firing in state.firings.items():
         _require((name, at_ms) == (firing.name, firing.at_ms), f"{firing} is kept as another one")

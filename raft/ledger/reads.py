@@ -13,6 +13,7 @@ from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
 from oncekeeper.raft.ledger.commands import Heartbeat, Outcome, Span
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
 from oncekeeper.raft.ledger.renewal import is_fading
 from oncekeeper.raft.ledger.state import (
     Access,
@@ -21,6 +22,7 @@ from oncekeeper.raft.ledger.state import (
     HandlerClass,
     LedgerSettings,
     LedgerState,
+    Overlap,
     QueueSetting,
     Schedule,
     Session,
@@ -328,6 +330,18 @@ class LedgerReads:
     @property
     def schedules(self) -> Mapping[str, Schedule]:
         return MappingProxyType(self._state.schedules)
+
+    def overlap(self, schedule: str) -> Overlap:
+        return overlap_of(self._state, schedule)
+
+    def held_schedules(self) -> dict[str, Overlap]:
+        """Returns the schedules that have left out a firing behind a task that still has not ended."""
+        state = self._state
+        return {
+            name: overlap
+            for name, overlap in sorted(state.overlaps.items())
+            if overlap.in_a_row and not state.schedules[name].paused and holds_back(state, overlap)
+        }
 
     @property
     def firings(self) -> Mapping[tuple[str, int], Firing]:

@@ -11,6 +11,7 @@ each step, and the task still runs once:
 - a leader that was replaced, and does not know it yet, can decide nothing, because it has no majority.
 
 The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables.
+It does decide whether a firing is left out because the last one's task has not ended (raft/ledger/overlaps.py).
 """
 
 from __future__ import annotations
@@ -29,6 +30,14 @@ from oncekeeper.raft.ledger.commands import (
     ScheduleChanged,
     Stale,
     Timetable,
+)
+from oncekeeper.raft.ledger.overlaps import (
+    OVERLAPS,
+    OVERLAPS_SINCE,
+    holds_back,
+    leave_out,
+    note_task,
+    overlap_of,
 )
 from oncekeeper.raft.ledger.state import (
     Firing,
@@ -56,10 +65,11 @@ def put_schedule(state: LedgerState, command: PutSchedule) -> Done:
         if len(state.schedules) >= state.settings.schedules_max:
             reject(f"name: {len(state.schedules)} schedules are known, as many as schedules_max allows")
         state.schedules[name] = Schedule(timetable, command.owner, command.by, False, state.index, now_ms)
+        _put_overlap(state, command)
         state.events.append(ScheduleChanged(name))
         return Done()
     _check_owner(name, known, command.owner)
-    if known.timetable == timetable:
+    if not _put_overlap(state, command) and known.timetable == timetable:
         return Done()
     since_ms = known.since_ms
     if (known.timetable.when, known.timetable.zone) != (timetable.when, timetable.zone):
@@ -73,6 +83,15 @@ def put_schedule(state: LedgerState, command: PutSchedule) -> Done:
     return Done()
 
 
+def _put_overlap(state: LedgerState, command: PutSchedule) -> bool:
+    """Returns whether the schedule's ``overlap`` has changed."""
+    overlap = overlap_of(state, command.name)
+    if state.version < OVERLAPS_SINCE or overlap.rule == command.overlap:
+        return False
+    state.overlaps[command.name] = replace(overlap, rule=command.overlap, in_a_row=0, held_since_ms=0)
+    return True
+
+
 def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done:
     check_name("name", command.name)
     check_text("by", command.by)
@@ -81,6 +100,7 @@ def delete_schedule(state: LedgerState, command: DeleteSchedule) -> Done:
     if known is not None:
         _check_owner(command.name, known, command.owner)
         del state.schedules[command.name]
+        state.overlaps.pop(command.name, None)
         if state.version >= 2:
             # Delete its firings too. If their queue cannot be written, they would stay here for ever.
             for firing in [each for each in state.firings if each[0] == command.name]:
@@ -113,14 +133,20 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
         return Stale()
     if at_ms <= max(known.fired_ms, known.since_ms):
         return Stale()
-    if command.runs:
+    runs, overlap = command.runs, overlap_of(state, name)
+    if runs and holds_back(state, overlap):
+        leave_out(state, name, overlap, at_ms)
+        runs = False
+    if runs:
         if len(state.firings) >= state.settings.firings_max:
             reject(
                 f"name: {len(state.firings)} firings are on their way to the log, as many as firings_max allows"
             )
         state.firings[name, at_ms] = Firing(name, at_ms, known.revision, known.timetable)
+        if state.version >= OVERLAPS_SINCE:
+            note_task(state, name, overlap, at_ms)
     state.schedules[name] = replace(
-        known, fired_ms=at_ms, fired=known.fired + command.runs, missed=known.missed + command.missed
+        known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed
     )
     state.events.append(ScheduleChanged(name))
     return Done()
@@ -163,6 +189,11 @@ def _check_timetable(state: LedgerState, command: PutSchedule) -> None:
     check_number("ttr_ms", timetable.ttr_ms, 0, _TTR_MS_MAX)
     if timetable.catch_up not in CATCH_UPS:
         reject(f"catch_up must be one of {', '.join(CATCH_UPS)}")
+    if state.version >= OVERLAPS_SINCE:
+        if command.overlap not in OVERLAPS:
+            reject(f"overlap must be one of {', '.join(OVERLAPS)}")
+        if (command.overlap, timetable.catch_up) == ("skip", "all"):
+            reject("overlap skip contradicts catch_up all")
     if len(timetable.body) > state.settings.schedule_bytes_max:
         limit = state.settings.schedule_bytes_max
         reject(f"body has {len(timetable.body)} bytes: at most {limit} are allowed in a schedule")

@@ -34,6 +34,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionOpened,
 )
 from oncekeeper.raft.ledger.leases import close_lease, lapse_leases
+from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     NodeSeen,
@@ -187,6 +188,7 @@ def _retire(state: LedgerState, step: int) -> None:
     A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
     forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
     attempt has left."""
+    note_ends(state)
     state.executed.retire(state.now_ms)
     for expired in state.retiring.numbers():
         if expired >= step:

@@ -35,6 +35,7 @@ from oncekeeper.raft.ledger.state import (
     LedgerSettings,
     LedgerState,
     NodeSeen,
+    Overlap,
     QueueSetting,
     Schedule,
     Session,
@@ -80,9 +81,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     leases_given: int = 0
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
     value_places: ValuesRow = ValuesRow()
+    overlaps: tuple[tuple[str, Overlap], ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (28, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 _SETTINGS_AT = _Body.__struct_fields__.index("settings")
@@ -164,6 +166,7 @@ def freeze(state: LedgerState) -> FrozenState:
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),
         value_places=state.values.row(),
+        overlaps=tuple(sorted(state.overlaps.items())),
     )
     row = list(astuple(body)[:body_fields])
     row[_SETTINGS_AT] = astuple(state.settings)[:setting_fields]
@@ -223,6 +226,7 @@ def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> Ledger
     state.queues = dict(body.queues)
     state.classes = dict(body.classes)
     state.schedules = dict(body.schedules)
+    state.overlaps = dict(body.overlaps)
     state.access = dict(body.access)
     state.firings = {(firing.name, firing.at_ms): firing for firing in body.firings}
     state.tokens.load(body.proposers)

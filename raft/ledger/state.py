@@ -182,6 +182,20 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     missed: int = 0  # how many firings catch_up left out
 
 
+class Overlap(msgspec.Struct, frozen=True, array_like=True):
+    """Whether a schedule's tasks may overlap, and what the ledger needs to prevent that. Version 6."""
+
+    rule: str = "allow"  # or "skip"
+    task: bytes = b""  # of the last firing that made one
+    task_ms: int = 0  # the time of that firing (epoch)
+    has_ended: bool = True  # how ``task`` stood when the ledger last knew it
+    in_a_row: int = 0  # how many firings were left out behind ``task``
+    held_since_ms: int = 0  # ledger time of the first of these
+    skipped: int = 0  # how many firings were left out in all
+    skipped_ms: int = 0  # the time of the last of these (epoch)
+    behind: bytes = b""  # the task that had not ended then
+
+
 class Firing(msgspec.Struct, frozen=True, array_like=True):
     """A firing that was decided, but may not be in the task log yet.
 
@@ -260,6 +274,7 @@ class LedgerState:
         self.access: dict[str, Access] = {}
         self.schedules: dict[str, Schedule] = {}
         self.firings: dict[tuple[str, int], Firing] = {}
+        self.overlaps: dict[str, Overlap] = {}  # by the schedule's name
         self.tokens = Tokens(
             settings.tokens_per_proposer,
             settings.token_spans_max,

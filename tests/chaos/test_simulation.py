@@ -123,6 +123,11 @@ RUNS = {
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
+    "schedules fire faster than their tasks end": (
+        RunOptions(overlaps=True),
+        3,
+        {f"firing skipped behind a task that is {state}" for state in ("new", "claimed")},
+    ),
     "reschedule is cut short": (
         RunOptions(fault="reschedule is cut short"),
         8,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text
@@ -68,3 +69,50 @@ def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_p
         cluster.wait_idle()
         effects = Counter(name for name, _, _ in cluster.sink.read())
         assert set(effects.values()) == {1}
+
+
+def test_no_task_starts_beside_the_last_one_though_the_leader_is_killed(tmp_path: Path) -> None:
+    with RealCluster(tmp_path) as cluster:
+        cluster.start()
+        cluster.wait_up()
+
+        def shown() -> dict[str, Any]:
+            return cluster.api().get("/v1/schedules/ticks")
+
+        def is_held_back() -> None:
+            """The first task may also end without its release: by its check, if its node is lost."""
+            skipped = shown()["skipped"]
+            eventually("times pass", lambda: (now := shown())["skipped"] >= skipped + 3 or now["fired"] > 1)
+            now, effects = shown(), cluster.sink.read()
+            if cluster.api().get(f"/v1/tasks/{effects[0][0]}")["state"] != "executed":
+                assert (now["fired"], now["skipped_behind"], len(effects)) == (1, effects[0][0], 1)
+
+        (cluster.home / "traps" / "tick").touch()
+        options = (
+            "--handler",
+            "real.once",
+            "--body",
+            '{"name": "tick", "wait": "after"}',
+            "--overlap",
+            "skip",
+        )
+        put = cluster.cli("schedule", "put", "ticks", "--every", f"{EVERY_MS}ms", *options)
+        eventually("the first task runs", (cluster.home / "caught" / "tick").exists)
+        is_held_back()
+        leader = cluster.leader()
+        cluster.kill(leader)
+        cluster.start(leader)
+        cluster.wait_up()
+        is_held_back()
+        (cluster.home / "released" / "tick").touch()
+        eventually("it fires again", lambda: len(cluster.sink.read()) >= 3)
+        last = cluster.api().post("/v1/schedules/ticks/pause")
+        eventually("all that fired takes effect", lambda: len(cluster.sink.read()) >= last["fired"])
+
+        first_ms = round(datetime.fromisoformat(put["next"]).timestamp() * 1000)
+        times = range(
+            first_ms, first_ms + (last["fired"] + last["skipped"] + last["missed"]) * EVERY_MS, EVERY_MS
+        )
+        effects = [name for name, _, _ in cluster.sink.read()]
+        in_order = [name for at_ms in times if (name := id_text(firing_id("ticks", at_ms))) in effects]
+        assert (effects, len(effects)) == (in_order, last["fired"])

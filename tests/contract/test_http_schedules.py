@@ -6,10 +6,21 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import id_text, ids_of
 from oncekeeper.message.envelope import time_text
-from oncekeeper.raft.ledger.commands import Done, Fire, Launched, PutSchedule, Result, Timetable
-from oncekeeper.submits.firing_ids import firing_id
+from oncekeeper.node.operations.metrics import gather
+from oncekeeper.raft.ledger.commands import (
+    Advance,
+    Done,
+    Fire,
+    Join,
+    Launched,
+    PutSchedule,
+    RaiseVersion,
+    Result,
+    Timetable,
+)
 from tests.support.http_node import NOW_MS, Caller, FakeNode
 
 EVERY_MINUTE = {"schedule": "* * * * *", "handler": "shop.charge", "body": {"order": 5}}
@@ -47,6 +58,8 @@ async def test_a_schedule_is_put_shown_paused_and_deleted(node: FakeNode, call: 
         ({"tz": "Mars/Base"}, "tz", "no known time zone"),
         ({"schedule": "every 5s", "tz": "UTC"}, "tz", "knows no zone"),
         ({"catch_up": "some"}, "catch_up", "must be one of none, latest, all"),
+        ({"overlap": "never"}, "overlap", "must be one of allow, skip"),
+        ({"overlap": "skip", "catch_up": "all"}, "overlap", "contradicts catch_up"),
         ({"handler": "shop.nothing"}, "handler", "is not registered"),
         ({"body": [1]}, "body", "must be a JSON object"),
         ({"queue": "a b"}, "queue", "must match"),
@@ -182,3 +195,46 @@ async def test_the_last_runs_are_the_times_that_have_fired(node: FakeNode, call:
     assert runs["next"] == [time_text(coming + minutes * 60_000) for minutes in range(1, 6)]
     await call.post("/v1/schedules/tick/pause")
     assert (await call.get("/v1/schedules/tick/runs")).body["next"] == []
+
+
+async def test_overlap_is_refused_while_an_older_node_runs(node: FakeNode, call: Caller) -> None:
+    node.apply(Join("n2", 1, 4000, speaks=5))
+    answer = await call.ask("PUT", "/v1/schedules/tick", json={**EVERY_MINUTE, "overlap": "skip"})
+    assert (answer.status, answer.body["field"], dict(node.ledger.schedules)) == (409, "overlap", {})
+
+
+async def test_a_schedule_behind_a_lost_task_is_shown_and_goes_on_when_that_is_cancelled(
+    node: FakeNode, call: Caller
+) -> None:
+    for version in range(2, 7):
+        node.apply(RaiseVersion(version, ()))
+    put = await call.ask("PUT", "/v1/schedules/tick", json={**EVERY_MINUTE, "overlap": "skip"})
+    first_ms = (node.ledger.schedules["tick"].since_ms // 60_000 + 1) * 60_000
+    times, lost = range(first_ms, first_ms + 100 * 60_000, 60_000), id_text(firing_id("tick", first_ms))
+    node.apply(*(Fire("tick", put.body["revision"], at_ms) for at_ms in times[:-1]))
+    assert [run["id"] for run in (await call.get("/v1/schedules/tick/runs")).body["last"]] == [lost]
+    node.apply(Launched("tick", first_ms))
+
+    async def needs() -> list[tuple[str, str]]:
+        found = (await call.get("/v1/attention")).body["needs"]
+        return [(need["title"], need["command"]) for need in found if need["kind"] == "schedule"]
+
+    shown = (await call.get("/v1/schedules/tick")).body
+    fields = ("overlap", "fired", "last", "skipped", "last_skipped", "skipped_behind")
+    expected = ("skip", 1, time_text(first_ms), 98, time_text(times[-2]), lost)
+    assert tuple(shown[name] for name in fields) == expected
+    assert await needs() == []
+    node.apply(*[Advance("t", 1000)] * 601)
+    title = "Schedule tick does not fire, because its last task has not ended"
+    assert await needs() == [(title, f"oncekeeper why {lost}")]
+    metrics = await gather(node)
+    assert (metrics["schedule_skipped_total"], metrics["schedule_held_seconds"]) == (
+        {"tick": 98},
+        {"tick": 601},
+    )
+    assert (await call.post("/v1/schedules/tick/fire")).status == 200
+
+    assert (await call.post(f"/v1/tasks/{lost}/cancel")).status == 200
+    assert await needs() == []
+    node.apply(Fire("tick", put.body["revision"], times[-1]))
+    assert list(node.ledger.firings) == [("tick", times[-1])]

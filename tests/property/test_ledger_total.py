@@ -98,7 +98,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(PutQueue, texts, st.booleans(), texts),
     st.builds(PutClass, texts, texts, texts),
     st.builds(PutAccess, texts, texts, st.binary(min_size=31, max_size=33), numbers, texts),
-    st.builds(PutSchedule, texts, timetables, owners, texts, numbers),
+    st.builds(PutSchedule, texts, timetables, owners, texts, numbers, st.sampled_from(["allow", "skip", ""])),
     st.builds(DeleteSchedule, texts, owners, texts),
     st.builds(PauseSchedule, texts, st.booleans(), texts, numbers),
     st.builds(Fire, texts, numbers, numbers, st.booleans(), numbers),

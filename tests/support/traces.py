@@ -52,7 +52,7 @@ LEFT_OUT = {
     "needs_place",
     "ticket", "number", "epoch", "tasks_max", "stored_ms", "ttr_ms", "bodies", "body", "message", "has_attempt",
     "count", "then", "timeout_ms", "speaks", "incarnation", "consumes", "now_ms", "revision", "owner", "catch_up",
-    "is_long", "computes", "start_by_ms", "scopes", "ready",
+    "is_long", "computes", "start_by_ms", "scopes", "ready", "overlap",
 }  # fmt: skip
 LEFT_OUT_OF_WORK = LEFT_OUT | {"queue", "weight", "after", "failed"}
 DETAILS = {

@@ -55,7 +55,7 @@ from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
 from oncekeeper.raft.consensus.replication import Replication
-from oncekeeper.raft.ledger import claims, ledger, limits, schedules, sessions, suspects
+from oncekeeper.raft.ledger import claims, ledger, limits, overlaps, schedules, sessions, suspects
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.replica import Replica
 from oncekeeper.raft.storage import store
@@ -245,6 +245,12 @@ PLANTS = (
             "known, fired_ms=0, timetable=timetable,",
         ),
         CUT_FIRING,
+    ),
+    Plant(
+        "unclaimed-so-ended",
+        "a schedule that skips overlaps fires while its last task waits for its first claim",
+        edit(overlaps, "has_ended", "return overlap.has_ended or", "return True or"),
+        {"overlaps": True},
     ),
     Plant(
         "limit-per-claim",

@@ -14,7 +14,7 @@ from typing import Any
 
 from oncekeeper.chaos.simulation.expected_firings import SCHEDULES, Known
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
-from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, POLICY
+from oncekeeper.chaos.simulation.workload import CATCH_UPS, EVERY_MS, HASTY_MS, POLICY, overlap_of
 from oncekeeper.message.envelope import batches_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, fresh
@@ -33,8 +33,10 @@ Act = Callable[[LocalNodeApi], Awaitable[Any]]
 
 
 class Planner:
-    def __init__(self, clients: Clients, name: str) -> None:
+    def __init__(self, clients: Clients, name: str, is_hasty: bool) -> None:
+        """``is_hasty``: the schedule fires so often that its tasks would overlap."""
         self.clients = clients
+        self._intervals_ms = HASTY_MS if is_hasty else EVERY_MS
         world = self.world = clients.world
         self.name = name
         self.random = world.random
@@ -99,7 +101,7 @@ class Planner:
 
     def _timetable(self) -> c.Timetable:
         draw = self.random
-        when, handler = f"every {draw.choice(EVERY_MS)}ms", draw.choice(HANDLERS)
+        when, handler = f"every {draw.choice(self._intervals_ms)}ms", draw.choice(HANDLERS)
         body = b'{"n": %d}' % draw.randrange(9)
         return c.Timetable(when, "", handler, "default", body, 0, draw.choice(CATCH_UPS))
 
@@ -129,7 +131,9 @@ class Planner:
 
     async def _put(self, timetable: c.Timetable) -> None:
         by = self._by()
-        await self._change(by, lambda: c.PutSchedule(self.name, timetable, BY_HAND, by, wall_ms()))
+        # Some requests say "allow", so that a schedule may also change in nothing but its overlap.
+        overlap = overlap_of(timetable.when, timetable.catch_up) if self._asked % 4 else "allow"
+        await self._change(by, lambda: c.PutSchedule(self.name, timetable, BY_HAND, by, wall_ms(), overlap))
 
     async def _pause(self, paused: bool) -> None:
         by = self._by()

@@ -26,6 +26,7 @@ const SHAPE: Record<Need["kind"], string> = {
   cause: "dead",
   dead: "dead",
   late: "delayed",
+  schedule: "delayed",
   node: "node",
   note: "note",
   queue: "paused",
@@ -188,6 +189,7 @@ function help(need: Need) {
       );
     }
     case "stuck":
+    case "schedule":
       return <Go to={`task/${need.search}`} />;
     case "outbox":
       return null;

@@ -8,7 +8,8 @@ import type { Handler, Schedule } from "./types";
 
 const TYPING_MS = 150;
 export const CATCH_UPS = { latest: "run the latest", all: "run all", none: "skip them" };
-const FIELDS = ["name", "schedule", "tz", "handler", "body", "queue", "ttr_ms", "catch_up"] as const;
+export const OVERLAPS = { allow: "run anyway", skip: "skip this run" };
+const FIELDS = ["name", "schedule", "tz", "handler", "body", "queue", "ttr_ms", "catch_up", "overlap"] as const;
 type Name = (typeof FIELDS)[number];
 type Typed = Record<Name, string>;
 type Wrong = Partial<Record<Name | "other", string>>;
@@ -43,6 +44,7 @@ function typedOf(one: Schedule | null): Typed {
     queue: one?.queue ?? "",
     ttr_ms: one?.ttr_ms ? String(one.ttr_ms / 1000) : "",
     catch_up: one?.catch_up ?? "latest",
+    overlap: one?.overlap ?? "allow",
   };
 }
 
@@ -124,6 +126,7 @@ export function ScheduleForm({ now, again }: { now: Schedule | null; again?: () 
       queue: typed.queue.trim() || null,
       ttr_ms: Math.ceil(Number(typed.ttr_ms) * 1000),
       catch_up: typed.catch_up,
+      overlap: typed.overlap === "allow" ? undefined : typed.overlap, // older nodes refuse the field
       revision: opened?.revision,
     });
     setSaving(true);
@@ -202,6 +205,15 @@ export function ScheduleForm({ now, again }: { now: Schedule | null; again?: () 
           </select>
         </Field>
       </div>
+      <Field name="overlap" label="If the last run has not ended" wrong={wrong}>
+        <select {...field("overlap")}>
+          {Object.entries(OVERLAPS).map(([value, said]) => (
+            <option key={value} value={value}>
+              {said}
+            </option>
+          ))}
+        </select>
+      </Field>
       {isOvertaken && now && opened ? <Overtaken before={opened} now={now} decide={decide} /> : <Trouble text={wrong.other ?? ""} />}
       <div class="acts">
         <Act kind="main" onClick={save} not={isOvertaken && "Somebody else has changed it. Choose which version to go on with."}>

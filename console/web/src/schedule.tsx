@@ -3,7 +3,7 @@ import { get, part, post } from "./api";
 import { number, span } from "./format";
 import { Act, Ago, At, Card, Empty, Fact, Id, Json, Missing, shownState, StateOf, Trouble, useAsked } from "./parts";
 import { write } from "./query";
-import { CATCH_UPS, ScheduleForm, Times, unlessTooOld } from "./schedule-form";
+import { CATCH_UPS, OVERLAPS, ScheduleForm, Times, unlessTooOld } from "./schedule-form";
 import { Steer } from "./schedules";
 import { go, place, search, soon } from "./state";
 import type { Gathered, Schedule, State } from "./types";
@@ -61,10 +61,17 @@ function Known({ name }: { name: string }) {
         <Fact name="Queue">{one.queue}</Fact>
         {one.ttr_ms > 0 && <Fact name="Time limit">{span(one.ttr_ms)}</Fact>}
         <Fact name="Missed runs">{CATCH_UPS[one.catch_up]}</Fact>
+        {one.overlap === "skip" && <Fact name="If the last run has not ended">{OVERLAPS.skip}</Fact>}
         <Fact name="Runs">
           {number(one.fired)}
           {one.missed > 0 && `, ${number(one.missed)} missed`}
+          {!!one.skipped && `, ${number(one.skipped)} skipped`}
         </Fact>
+        {one.last_skipped && one.skipped_behind && (
+          <Fact name="Last skipped">
+            <Ago at={one.last_skipped} />, behind <Id id={one.skipped_behind} />
+          </Fact>
+        )}
         {isOurs && one.by && <Fact name="Last changed by">{one.by}</Fact>}
       </dl>
       {!isOurs && (

@@ -54,6 +54,7 @@ export function Schedules() {
               <td class="right soft" data-name="runs">
                 {number(one.fired)}
                 {one.missed > 0 && <span class="doubt"> · {number(one.missed)} missed</span>}
+                {!!one.skipped && <span class="doubt"> · {number(one.skipped)} skipped</span>}
               </td>
               <td class="right acts">
                 <Steer one={one} again={asked.again} />
@@ -71,7 +72,7 @@ export function Steer({ one, again }: { one: Schedule; again: () => void }) {
   const ask = (verb: string, done: string) => () => void act(`v1/schedules/${part(one.name)}/${verb}`, done).then(again);
   return (
     <>
-      <Act hint="Submits its task now. The schedule does not change." onClick={ask("fire", `A task of ${one.name} was submitted`)}>
+      <Act hint="Submits its task now, even if the last one has not ended. The schedule does not change." onClick={ask("fire", `A task of ${one.name} was submitted`)}>
         Run now
       </Act>
       <Act onClick={one.paused ? ask("resume", `${one.name} is resumed`) : ask("pause", `${one.name} is paused`)}>

@@ -72,7 +72,7 @@ export interface Handler {
 }
 
 export interface Need {
-  kind: "quorum" | "partition" | "suspects" | "stuck" | "outbox" | "cause" | "dead" | "late" | "node" | "note" | "queue";
+  kind: "quorum" | "partition" | "suspects" | "stuck" | "outbox" | "cause" | "dead" | "late" | "schedule" | "node" | "note" | "queue";
   title: string;
   detail: string;
   count: number;
@@ -241,6 +241,11 @@ export interface Schedule {
   body: unknown;
   ttr_ms: number;
   catch_up: "latest" | "all" | "none";
+  /** Nodes of earlier releases lack this field, and those about skipped runs. */
+  overlap?: "allow" | "skip";
+  skipped?: number;
+  last_skipped?: string | null;
+  skipped_behind?: string | null;
   owner: "code" | "hand";
   by: string | null;
   revision: number;

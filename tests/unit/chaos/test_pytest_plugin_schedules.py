@@ -153,3 +153,22 @@ def test_a_delay_is_of_the_clusters_clock_and_its_task_can_be_rescheduled(
     assert seen[-1] == ("remind", "Thu 02:00:01")
     with pytest.raises(Refused, match="executed"):
         tasks[0].reschedule(delay="1s")
+
+
+def test_times_are_left_out_while_the_last_task_waits_for_a_retry(cluster: InMemoryCluster) -> None:
+    apart = App("apart")
+
+    @apart.task(schedule=every("10s"), overlap="skip", retry_delay=25, retry_delay_max=25)
+    def sync() -> None:
+        seen.append(("sync", current_task().id_text))
+        if len(seen) == 1:
+            raise ConnectionError("once")
+
+    cluster.use(apart)
+    cluster.advance("20s")
+    assert (len(cluster.fired(sync)), cluster.skipped(sync)) == (1, 1)
+    cluster.advance("40s")
+    first, *later = cluster.fired(sync)
+    assert [task for _, task in seen] == [first, first, *later]
+    assert later
+    assert len(later) + cluster.skipped(sync) == 5

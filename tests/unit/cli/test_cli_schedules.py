@@ -133,3 +133,15 @@ def test_a_person_gets_sentences_and_a_table(asking: Ask, capsys: pytest.Capture
         "schedule nightly is paused",
         "schedule nightly fires next at 2026-11-22T01:30:00.000Z",
     ]
+
+
+def test_overlap_is_sent_and_what_it_left_out_is_listed(
+    asking: Ask, capsys: pytest.CaptureFixture[str]
+) -> None:
+    row = {**ROW, "overlap": "skip", "skipped": 12}
+    answers = {"PUT /v1/schedules/beat": (200, row), "GET /v1/schedules": (200, {"schedules": [row]})}
+    with serving(answers) as node:
+        assert asking(node, "put", "beat", "--every", "1s", "--handler", "a.b", "--overlap", "skip")[0] == 0
+        assert json.loads(node.asked[0].body)["overlap"] == "skip"
+        assert run(["schedule", "list"]) == 0
+    assert capsys.readouterr().out.split()[-2:] == ["skip", "12"]

@@ -41,6 +41,9 @@ def test_a_schedule_travels_to_the_node_with_its_handler() -> None:
         ({"schedule": every("1s"), "tz": "UTC"}, "shop.f: tz: 'every 1s' goes by real time"),
         ({"schedule": "* * * * *", "catch_up": "some"}, "shop.f: catch_up: must be one of none, latest, all"),
         ({"tz": "UTC"}, "shop.f: tz and catch_up go with a schedule, and there is none"),
+        ({"overlap": "skip"}, "shop.f: overlap goes with a schedule, and there is none"),
+        ({"schedule": "@daily", "overlap": False}, "shop.f: overlap: must be one of allow, skip, not False"),
+        ({"schedule": "@daily", "overlap": "skip", "catch_up": "all"}, 'shop.f: overlap: "skip" contradicts'),
     ],
 )
 def test_a_schedule_that_cannot_work_is_refused_where_it_is_declared(

@@ -12,6 +12,7 @@ from celery.schedules import BaseSchedule, crontab
 
 from oncekeeper import App, ApplicationError
 from oncekeeper.celery import beat
+from oncekeeper.celery.message import message_of
 from oncekeeper.chaos.testing import InMemoryCluster
 
 
@@ -132,3 +133,41 @@ def test_a_crontab_that_is_later_than_the_deadline_is_left_out(
     app.client.submit("celery.beat:a", {}, queue=beat.OPTIONS["queue"])
     oncekeeper_cluster.run()
     assert sent == ["shop.report"] * count
+
+
+def skipping(**fields: Any) -> Celery:
+    fields["options"] = {"overlap": "skip", **fields.get("options", {})}
+    celery = celery_with(
+        beat_schedule={"a": {"task": "shop.report", "schedule": 10, **fields}},
+        task_routes={"shop.*": {"queue": "slow"}},
+    )
+
+    @celery.task(name="shop.report", shared=False)
+    def report(*_: object) -> None: ...
+
+    return celery
+
+
+def test_an_entry_that_skips_overlaps_runs_its_task_in_the_queue_of_its_route() -> None:
+    at, app = datetime(2030, 1, 2, tzinfo=UTC), App("celery")
+    (entry,) = beat.declare(skipping(args=[at], options={"expires": 60}), app)
+    assert (entry.task.name, dict(app.handlers)) == ("shop.report", {})
+    assert entry.options == {
+        "name": "beat:a", "queue": "slow", "expires": 60, "schedule": "every 10s", "tz": "", "overlap": "skip",
+    }  # fmt: skip
+    assert message_of("shop.report", entry.call, None).payload == [[at], {}, {}]
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"options": {"overlap": True}}, "overlap must be one of allow, skip, not True"),
+        ({"options": {"countdown": 5}}, "not with countdown"),
+        ({"task": "other.report"}, "other.report is none"),
+        ({"args": [BeatLazyFunc(int)]}, "BeatLazyFunc"),
+        ({"args": [object()]}, "not JSON serializable"),
+    ],
+)
+def test_what_does_not_go_with_overlap_is_refused(fields: dict[str, Any], said: str) -> None:
+    with pytest.raises(ApplicationError, match=rf"beat_schedule\['a'\]: .*{said}"):
+        declared(skipping(**fields))

@@ -62,6 +62,7 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.do(Rule(run_of(300), Verdict.NOT_EXECUTED, "check"))
     lease = driver.do(Enlist("host/1", 0, 9000, code=bytes(16), handlers=b"h")).session
     driver.do(Claim(session, run_of(600, 2), lease=lease))
+    driver.do(PutSchedule("apart", Timetable("every 1s", "", "h", "q", b"{}"), "hand", "ann", 1, "skip"))
     stored = driver.ledger.snapshot()
     assert all(msgspec.msgpack.decode(open_snapshot(stored)[1])), "a table is empty"
     restored = Ledger(3)

@@ -63,6 +63,7 @@ class InMemory(Behaviour, TestCase):
     def test_wrong_options_are_named(self):
         self.assertRaisesMessage(InvalidHandler, "must stand below @task", task_options(retries=1), views.add)
         self.assertRaisesMessage(InvalidHandler, "takes no queue", task_options, queue="mail")
+        self.assertRaisesMessage(InvalidHandler, "takes no overlap", task_options, overlap="skip")
         given = {"BACKEND": "oncekeeper.django.backend.OncekeeperBackend", "OPTIONS": {"retries": 1}}
         with override_settings(TASKS={"default": given}):
             self.assertIn("oncekeeper.E102", [each.id for each in run_checks()])

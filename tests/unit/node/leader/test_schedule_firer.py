@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 
+import msgspec
 import pytest
 
 from oncekeeper.message.envelope import decode_batch, decode_task, encode_batch, encode_task
-from oncekeeper.node.leader.schedule_firer import BACKLOG_MAX, UNTRIED_MAX, declared, firing_id
-from oncekeeper.raft.ledger.commands import Fire, PauseSchedule, Stale
+from oncekeeper.node.leader.schedule_firer import BACKLOG_MAX, UNTRIED_MAX, declarations, declared, firing_id
+from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, PauseSchedule, RaiseVersion, Stale
 from oncekeeper.schedules import Cron, parse
 from oncekeeper.worker.messages import HandlerInfo
 from tests.support.http_node import handler
@@ -349,3 +350,29 @@ def test_a_node_works_while_it_leads_and_there_are_schedules() -> None:
 
     asyncio.run(life())
     assert world.fired("tick", SECOND) == times(1, 2)
+
+
+def test_a_declared_overlap_waits_for_version_6_and_a_note_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("oncekeeper.node.leader.schedule_firer.LOOK_MS", 1)
+    world = World()
+    leader = Leader(world)
+    infos = {
+        name: msgspec.structs.replace(handler(name), schedule="every 1s", overlap="skip")
+        for name in ("a", "b")
+    }
+
+    async def upgrade() -> None:
+        leader.driver.declare(infos)
+        await leader.spawned[0]
+        assert list(leader.notes.values()) == [
+            'overlap="skip" of a, b has no effect until the upgrade is finished: '
+            "oncekeeper cluster upgrade --finish"
+        ]
+        world.put("b", "every 2s", owner="code")  # by a node with later code
+        for version in range(2, 7):
+            world.apply(RaiseVersion(version, ()))
+        await asyncio.gather(*leader.spawned)
+
+    asyncio.run(upgrade())
+    assert ([world.ledger.overlap(name).rule for name in infos], leader.notes) == (["skip", "allow"], {})
+    assert declarations(world.ledger, {"a": infos["a"]}, "", 1) == [DeleteSchedule("b", "code")]

@@ -1,0 +1,72 @@
+"""Schedules with ``overlap="skip"``: a firing is left out while the task of the last one has not ended.
+
+``Fire`` decides this, in the entry that would make the next task. So it holds whichever node leads. A task has
+ended if it is executed, dead or cancelled. The ledger notes the last task of every schedule, so the rule holds from
+the first firing after a schedule was changed to "skip". A task that a person fires by hand is no firing.
+
+The ledger knows neither a task that was never claimed nor one that ended long ago. To tell them apart, it notes how
+each last task stands before it forgets any ids. A task that the log has lost looks like one that waits. So it holds
+its schedule back until a person cancels it, and ``oncekeeper attention`` says so.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.claims import Cancelled, Dead
+from oncekeeper.dedup.firing_ids import firing_id
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.raft.ledger.state import LedgerState, Overlap
+
+OVERLAPS_SINCE: Final = 6
+OVERLAPS: Final = ("allow", "skip")
+
+
+def overlap_of(state: LedgerState, name: str) -> Overlap:
+    if (known := state.overlaps.get(name)) is not None:
+        return known
+    schedule = state.schedules.get(name)
+    if schedule is None or not schedule.fired_ms:
+        return Overlap()
+    # No firing of version 6 has made a task yet, but an earlier one may have. If the ledger does not know that
+    # task, it counts as ended: it may be forgotten, or catch_up may have left its time out.
+    has_ended = (name, schedule.fired_ms) not in state.firings
+    return Overlap(task=firing_id(name, schedule.fired_ms), task_ms=schedule.fired_ms, has_ended=has_ended)
+
+
+def has_ended(state: LedgerState, overlap: Overlap) -> bool:
+    """Whether the task of the schedule's last firing has ended, or there is none."""
+    if overlap.task and (value := state.states.get(overlap.task)) is not None:
+        return isinstance(value, Dead | Cancelled)
+    return overlap.has_ended or all(is_in for _, is_in in state.executed.spans(Ids((), (overlap.task,))))
+
+
+def holds_back(state: LedgerState, overlap: Overlap) -> bool:
+    """Whether a firing would be left out now."""
+    return overlap.rule == "skip" and not has_ended(state, overlap)
+
+
+def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
+    state.overlaps[name] = replace(
+        overlap,
+        in_a_row=overlap.in_a_row + 1,
+        held_since_ms=overlap.held_since_ms if overlap.in_a_row else state.now_ms,
+        skipped=overlap.skipped + 1,
+        skipped_ms=at_ms,
+        behind=overlap.task,
+    )
+
+
+def note_task(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
+    state.overlaps[name] = replace(
+        overlap, task=firing_id(name, at_ms), task_ms=at_ms, has_ended=False, in_a_row=0, held_since_ms=0
+    )
+
+
+def note_ends(state: LedgerState) -> None:
+    """Notes which last tasks have ended. Call it before the ledger forgets ids."""
+    for name, overlap in state.overlaps.items():
+        if has_ended(state, overlap) != overlap.has_ended:
+            state.overlaps[name] = replace(overlap, has_ended=not overlap.has_ended)
