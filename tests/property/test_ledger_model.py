@@ -83,7 +83,7 @@ PLANTED = [
     ("what was due in a pause fires", ledger_schedules, "at_ms <= max(known.fired_ms, known.since_ms)", "at_ms <= known.fired_ms"),
     ("a paused schedule fires", ledger_schedules, "known.paused or known.revision", "known.revision"),
     ("an earlier revision fires", ledger_schedules, "known.revision != command.revision", "False"),
-    ("what passes is laid down", ledger_schedules, "if command.runs:", "if True:"),
+    ("what passes is laid down", ledger_schedules, "if runs:", "if True:"),
     ("a launched firing is kept", ledger_schedules, "state.firings.pop((command.name, command.at_ms), None)", "pass"),
     ("anybody changes a schedule", ledger_schedules, "if known.owner != owner:", "if False:"),
     ("a new time fires for the past", ledger_schedules, "since_ms = max(since_ms, now_ms)", "pass"),
