@@ -81,6 +81,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionClosed,
     SessionOpened,
     Suspected,
+    ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, NewerLedger
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -605,6 +606,8 @@ class Node:
                 asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():
                 self._performer.soon()
+            case ValuesFreed(keys) if self.coordinator.has_lines:
+                asyncio.get_running_loop().call_soon(self._feed, m.PlacesFreed(keys))
             case Deleted(ids):
                 asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(ids))
             case Freed(ids) | Resolved(ids):

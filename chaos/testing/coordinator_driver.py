@@ -110,7 +110,9 @@ class CoordinatorDriver(Generic[W]):
                 self.walk(effect)
             case m.Remember(attempts):
                 self.world.attempts.extend(attempts)
-            case m.Defer() | m.MoveDelayed() | m.EnqueueDue() | m.LoadDue() | m.FetchDue() | m.LookUp():
+            case m.Defer() | m.MoveDelayed() | m.EnqueueDue():
+                self._events.append(answer_of_store(log.delays, effect))
+            case m.LoadDue() | m.FetchDue() | m.LookUp() | m.LoadLines():
                 self._events.append(answer_of_store(log.delays, effect))
             case m.CheckUnsure() | m.Release() | m.TellLoad():
                 pass  # there is no log for people here, no journal that could fill up, and no remote worker

@@ -28,6 +28,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionClosed,
     SessionOpened,
     Suspected,
+    ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -117,6 +118,9 @@ class MemoryWorld:
                 self._may_requeue |= isinstance(event, Freed | Resolved)
                 for node in self.live():
                     node.tick()
+            case ValuesFreed(keys):
+                for node in self.live():
+                    node.feed(m.PlacesFreed(keys))
             case Deleted(ids):
                 for node in self.live():
                     node.feed(m.TasksCancelled(ids))

@@ -147,7 +147,8 @@ class Backlog:
         rooms: dict[LineName, int] = {}
         for piece in pieces:
             line = line_name(piece.batch)
-            if not _may_stay(piece):
+            # Once tasks of a line were left, all further ones must be: the second read takes all of them.
+            if not _may_stay(piece) or (line not in left and self._lanes.rule_of(piece) is not None):
                 yield piece
                 continue
             room = rooms.get(line)
@@ -250,5 +251,6 @@ class Backlog:
 
 
 def _may_stay(piece: TaskSlice) -> bool:
-    """Whether tasks may be left in the log. Delayed ones may not: they must be found in the store."""
-    return bool(piece.batch.handler) and not is_delayed(piece.batch)
+    """Whether tasks may be left in the log. Delayed ones may not: they must be found in the store. Nor may those
+    with a rule for their value, or one value would hide the others."""
+    return bool(piece.batch.handler) and not piece.batch.per and not is_delayed(piece.batch)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.admissions import Admitting
 from oncekeeper.node.coordinator.dead_letters import under_own_ids
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
@@ -64,6 +65,8 @@ class Claimer:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
         if self._lanes.counts or self._closings or self._learned:
             return True
+        if self._state.lines and self._state.admissions.has_business:
+            return True
         return self._gate.has_business or self._suspects.has_rulings or self._dependents.has_cancels
 
     def looks_ms(self) -> Iterator[int | None]:
@@ -74,6 +77,7 @@ class Claimer:
             yield self._next_claim_ms
         if self._may_claim:
             yield self._gate.look_ms
+            yield self._state.admissions.rest_ms
             yield self._state.fleet.look_ms
 
     def look_at_classes(self) -> None:
@@ -115,8 +119,14 @@ class Claimer:
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
-                commands.append(Claim(self._state.session, ids, 0, *limited, claiming.lease))
+                commands.append(
+                    Claim(self._state.session, ids, 0, *limited, claiming.lease, claiming.needs_place)
+                )
                 ticket.claims.append(claiming)
+            if self._state.lines:
+                # After the claims, or a debounced task that is due could be replaced again and again.
+                ticket.admits = self._state.admissions.gather(self._closings, self._state.now_ms)
+                commands += [admitting.command(self._state.wall_ms) for admitting in ticket.admits]
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
@@ -148,7 +158,7 @@ class Claimer:
         Range ids and keyed ids are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the
         answers would not be in the order of the pieces.
         """
-        claims: dict[tuple[int, Scopes, bool, int], Claiming] = {}
+        claims: dict[tuple[int, Scopes, bool, int, int | None], Claiming] = {}
         expired: dict[bool, list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
         if not self._lanes.counts:
@@ -160,6 +170,8 @@ class Claimer:
             scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
             lane = self._lanes.of(piece).number if scopes else 0
             lease = piece.seat.lease if piece.seat is not None else 0
+            rule = self._lanes.rule_of(piece)
+            window_ms = None if rule is None else rule.window_ms
             free, others = self._claimed_ids.take(piece)
             for part in others:
                 self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -167,12 +179,13 @@ class Claimer:
                 part.enter(SliceState.CLAIMING)
                 self._lanes.claimed(part)
                 self._gate.claimed(lane, scopes, part.count)
-                alike = lane, scopes, is_keyed(part), lease
+                alike = lane, scopes, is_keyed(part), lease, window_ms
                 claiming = claims.get(alike)
                 if claiming is None:
                     turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
+                    within_ms = self._gate.start_within_ms(scopes, window_ms or 0)
                     claiming = claims[alike] = Claiming(
-                        scopes, self._state.now_ms, self._gate.start_within_ms(scopes), lane, turn, lease
+                        scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None
                     )
                 claiming.pieces.append(part)
             if len(claims) >= CLAIMS_MAX:
@@ -200,8 +213,21 @@ class Claimer:
                 self._intake.back(piece)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
+        for admitting in ticket.admits:
+            self._admit_answered(admitting, next(rest))
         if ticket.declares:
             self._gate.declared()
+
+    def _admit_answered(self, admitting: Admitting, answer: object) -> None:
+        placed = []
+        for piece, span in self._state.admissions.answered(admitting, answer, self._state.now_ms):
+            if span.outcome is Outcome.SETTLED:
+                placed.append(piece)
+            elif span.outcome is Outcome.UNALLOCATED:
+                self._dispatcher.park("dead", *under_own_ids(piece))
+            else:
+                self._intake.route(piece, span)
+        self._intake.placed(placed, admitting.rule)
 
     def _unclaimed(self, pieces: list[TaskSlice]) -> None:
         for piece in pieces:

@@ -112,6 +112,7 @@ class Coordinator:
                 | m.DueFetched()
                 | m.DueEnqueued()
                 | m.LookedUp()
+                | m.LinesLoaded()
             ):
                 intake.stored(event)
             case m.DelaysChanged(partitions):
@@ -121,6 +122,10 @@ class Coordinator:
             case m.TasksCancelled(ids):
                 state.lanes.cancelled(ids)
                 state.dependents.ended(ids)
+                if ids is None:
+                    state.lines.freed(None)
+            case m.PlacesFreed(keys):
+                state.lines.freed(keys)
             case m.TasksEnded(ids):
                 state.dependents.ended(ids)
             case m.FlowsWalked():
@@ -233,6 +238,11 @@ class Coordinator:
         return self._state.dependents.flows
 
     @property
+    def has_lines(self) -> bool:
+        """Whether tasks may wait here for their value, so that the node must send ``PlacesFreed`` events."""
+        return bool(self._state.lines)
+
+    @property
     def running_tasks(self) -> int:
         return len(self._state.claimed_ids)
 
@@ -268,6 +278,7 @@ class Coordinator:
         yield from self._state.parking.pieces()
         yield from self._state.forwarding.pieces()
         yield from self._state.dependents.pieces()
+        yield from self._state.lines.pieces()
         yield from self._state.copies.pieces()
         yield from self._intake.unconfirmed()
         yield from self._state.orphans
@@ -279,6 +290,13 @@ class Coordinator:
             *self.lanes.waiting(),
             *self._state.forwarding.pieces(),
             *self._state.dependents.pieces(),
+            *self._state.lines.pieces(),
+            *(
+                piece
+                for each in self._claimer.tickets.values()
+                for some in each.admits
+                for piece in some.pieces()
+            ),
             *self._state.copies.pieces(),
         )
         doubted = self._state.suspects.pieces()

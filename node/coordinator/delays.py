@@ -20,9 +20,10 @@ The same holds for tasks that wait long for a limit or a worker (``until_needed`
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+import msgspec
 from attrs import define, field
 
 from oncekeeper.log.delay_port import (
@@ -36,6 +37,7 @@ from oncekeeper.log.delay_port import (
     has_no_time,
     waits_for_queue,
     waits_for_tasks,
+    waits_for_value,
     when_executed,
     when_resumed,
 )
@@ -49,6 +51,7 @@ from oncekeeper.node.coordinator.left_tasks import LeftRows
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.resumed import ResumedTasks, is_look
 from oncekeeper.node.coordinator.slices import (
+    Left,
     LineName,
     SliceState,
     TaskSlice,
@@ -56,6 +59,7 @@ from oncekeeper.node.coordinator.slices import (
     line_name,
     share_out,
 )
+from oncekeeper.node.coordinator.value_store import load_lines
 from oncekeeper.raft.ledger.commands import Outcome
 
 HAND_ON_MS = 2_000
@@ -123,6 +127,8 @@ class Delays:
     tasks = 0
     """How many tasks are on their way to the store, or being looked up there."""
     left: LeftRows = field(factory=LeftRows, init=False)
+    lines_written: Left[_Kept] = field(factory=Left, init=False)
+    """Pieces from ``until_admitted`` that the store has now."""
     _wanted: set[Delayed] = field(factory=set, init=False)
     """Rows that were left, and are being fetched again."""
     _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
@@ -225,6 +231,11 @@ class Delays:
         """Lets the piece wait in the store until a task before it has ended."""
         self._without_time(piece, when_executed(before.key, may_have_run))
 
+    def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
+        """Lets the piece wait in the store for its value. Returns whether that needs a write."""
+        self._without_time(piece, due_ms)
+        return piece.row is None or piece.row.due_ms != due_ms
+
     def _without_time(self, piece: TaskSlice, due_ms: int) -> None:
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
@@ -243,6 +254,9 @@ class Delays:
         """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
         have run before the write, and missed them."""
         self._note_dependents(written)
+        self.lines_written += [
+            kept for kept in written if waits_for_value(kept[1]) and self._partitions.is_ours(kept[0])
+        ]
         self._due_queue.resumed(
             Delayed(due_ms, piece.partition, piece.offset, piece.count)
             for piece, due_ms in written
@@ -371,6 +385,23 @@ class Delays:
         else:
             self._due_queue.loaded(event.load, event.rows)
 
+    def found_shelves(self) -> Sequence[tuple[int, int | None]]:
+        return self._resumed.shelves.take()
+
+    def not_in_hand(self, rows: Iterable[Delayed]) -> Iterator[Delayed]:
+        return (part for row in rows for part in self._due_queue.not_busy(row))
+
+    def take_in_hand(
+        self, found: Iterable[tuple[Delayed, Fetched | Undecodable]], epoch: int
+    ) -> list[DueEntry]:
+        """Returns those of the fetched tasks that this node does not have in memory yet."""
+        entries = []
+        for row, item in found:
+            for part in self._due_queue.not_busy(row):
+                self._due_queue.take(part)
+                entries.append(DueEntry(part, epoch, item if part is row else _part_of_item(item, part)))
+        return entries
+
     def fetched(self, event: m.DueFetched) -> list[DueEntry]:
         self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
         self._due_queue.put_off(event.rest)
@@ -436,7 +467,12 @@ class Delays:
 
     def settled(self, piece: TaskSlice) -> None:
         piece.enter(SliceState.PASSED)
-        if piece.row is not None and self._partitions.is_ours(piece):
+        if piece.row is None or not self._partitions.is_ours(piece):
+            return
+        if waits_for_value(piece.row.due_ms):  # each task of a joined slice has the number of its own value
+            for row in _rows_of(piece):
+                self._due_queue.settled(row, row.offset, row.count)
+        else:
             for offset, count in piece.places():
                 self._due_queue.settled(piece.row, offset, count)
 
@@ -469,7 +505,7 @@ class Delays:
 
 
 def answer_of_store(
-    store: DelayStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.LoadDue | m.FetchDue | m.LookUp
+    store: DelayStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
 ) -> m.Event:
     """Performs an effect on the store, and returns the event that answers it."""
     match effect:
@@ -489,6 +525,8 @@ def answer_of_store(
         case m.FetchDue(rows):
             found, count = fetch_page(store, rows)
             return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
+        case m.LoadLines():
+            return load_lines(store, effect)
         case m.LookUp(ticket, read, by_id=True):
             whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
             stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
@@ -509,6 +547,12 @@ def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
             or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
         ):
             yield row
+
+
+def _part_of_item(item: Fetched | Undecodable, row: Delayed) -> Fetched | Undecodable:
+    if isinstance(item, Undecodable):
+        return msgspec.structs.replace(item, base=row.offset, count=row.count)
+    return Fetched(row.partition, row.offset, item.batch.part(row.offset - item.base, row.count))
 
 
 def _rows_of(piece: TaskSlice) -> list[Delayed]:

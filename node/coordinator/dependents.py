@@ -42,7 +42,7 @@ from oncekeeper.node.coordinator.flows import Flows, FlowsWalked, flow_of
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_keyed
-from oncekeeper.raft.ledger.commands import Effects, Outcome, Resolved, Result, Settle
+from oncekeeper.raft.ledger.commands import Effects, MergeEnded, Outcome, Resolved, Result, Settle
 
 HERE_MS = 2_000
 """How long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""
@@ -109,7 +109,10 @@ def ended_by(effects: Effects) -> Ids:
         for settlement in command.settlements
         if settlement.result in (Result.DONE, Result.DEAD)
     ]
-    for ids in (*settled, *(event.ids for event in effects.events if isinstance(event, Resolved))):
+    for ids in (
+        *settled,
+        *(event.ids for event in effects.events if isinstance(event, Resolved | MergeEnded)),
+    ):
         runs += ids.runs
         keys += ids.keys
     return Ids(tuple(runs), tuple(keys))

@@ -297,6 +297,13 @@ class DueQueue:
                 self._busy.add(whole)
                 self._due[False].extend(run)
 
+    def not_busy(self, row: Delayed) -> list[Delayed]:
+        return self._busy.parts(row, False)
+
+    def take(self, row: Delayed) -> None:
+        """Another part of the coordinator has fetched these tasks."""
+        self._busy.add(row)
+
     @property
     def has_due(self) -> bool:
         """Whether rows wait to be fetched."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.node.coordinator.admissions import Admitting
 from oncekeeper.node.coordinator.settlements import Closing
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.raft.ledger.limits import Scopes
@@ -66,6 +67,7 @@ class Claiming(msgspec.Struct):
     turn: tuple[int, int] = (0, 0)
     """The turn of the first piece in the ledger's line for these limits."""
     lease: int = 0
+    needs_place: bool = False
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property
@@ -74,12 +76,13 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, claims."""
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, claims, places."""
 
     session: int
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
     rulings: list[list[TaskSlice]] = msgspec.field(default_factory=list)
     claims: list[Claiming] = msgspec.field(default_factory=list)
+    admits: list[Admitting] = msgspec.field(default_factory=list)
     declares: int = 0
     """How many limits it declares."""
 
@@ -87,3 +90,4 @@ class Ticket(msgspec.Struct):
         yield from (closing.piece for closings in self.settles for closing in closings)
         yield from (piece for pieces in self.rulings for piece in pieces)
         yield from (piece for claiming in self.claims for piece in claiming.pieces)
+        yield from (piece for admitting in self.admits for piece in admitting.pieces())

@@ -8,8 +8,9 @@ refused, comes ``back`` and is sorted again.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
@@ -17,12 +18,13 @@ from oncekeeper.node.coordinator.body_room import weight_of
 from oncekeeper.node.coordinator.dead_letters import batch_of
 from oncekeeper.node.coordinator.delays import DEFERRING_MAX, DueEntry, due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.forwarder import LOOK_MS
-from oncekeeper.node.coordinator.joined_tasks import join
+from oncekeeper.node.coordinator.joined_tasks import join, join_placed
 from oncekeeper.node.coordinator.pasts import by_past, divided
-from oncekeeper.node.coordinator.second_copies import may_have_copies
+from oncekeeper.node.coordinator.second_copies import to_look_up
 from oncekeeper.node.coordinator.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Outcome, Span
+from oncekeeper.raft.ledger.value_table import ValuePlace
 
 DUE_LOOK_MS = 10_000
 EARLY_LOOK_MS = 50
@@ -33,6 +35,8 @@ look at it again and again, down to each millisecond."""
 STORES_PAUSED = 2
 """From this version of the ledger on, tasks of paused queues go to the store. Nodes that speak only an older
 version do not know how to get them back."""
+_NOT_FINAL = (Outcome.DEAD, Outcome.CANCELLED, Outcome.MERGED)
+"""The position may pass such a task, but somebody may have retried it since our replica has seen that."""
 
 
 class Intake:
@@ -46,6 +50,7 @@ class Intake:
         self._forwarding = state.forwarding
         self._suspects = state.suspects
         self._dependents = state.dependents
+        self._lines = state.lines
         self._copies = state.copies
         self._gate = state.gate
         self._bodies = state.bodies
@@ -80,6 +85,7 @@ class Intake:
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:
             self.back(piece)
+        self._sort_now(self._lines.take_all())
 
     def reached(self, event: m.WorkerReached) -> None:
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
@@ -100,6 +106,7 @@ class Intake:
             self._lanes.take_out(lambda piece: piece.partition in gone)
             self._suspects.drop(gone)
             self._other_apps.forget_unfit()
+        self._lines.assign(self._partitions.all_epochs())
         self._dependents.assign(self._partitions.epochs())
         if self._state.delays is not None:
             self._state.delays.assign()
@@ -119,6 +126,8 @@ class Intake:
         self._backlog.store = self._state.delays if stores else None
         if self._state.delays is not None:
             self._state.delays.pause(paused)
+        if self._partitions.queues:
+            self._lines.freed(None)
         if stores:
             for piece in self._lanes.take_out(lambda piece: piece.batch.queue in paused):
                 self.line_up(piece)
@@ -149,11 +158,12 @@ class Intake:
             piece.weight = weight_of(batch)
             pieces.append(piece)
         takes_copies = self._partitions.queues and self._state.delays is not None
-        if takes_copies and (doubled := [piece for piece in pieces if may_have_copies(piece)]):
+        if takes_copies and (doubled := to_look_up(pieces)):
             for piece in doubled:
                 self._bodies.add(piece)
             self._state.effects.append(self._copies.look_up(doubled))
-            pieces = [piece for piece in pieces if not may_have_copies(piece)]
+            looked_up = set(doubled)
+            pieces = [piece for piece in pieces if piece not in looked_up]
         self._join_and_sort(
             list(self._backlog.admit(event.partition, pieces))
             if line is None
@@ -161,8 +171,17 @@ class Intake:
         )
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
-        for piece in join(pieces, self._state.wall_ms, self._may_join):
+        for piece in join(pieces, self._state.wall_ms, self._may_join_unsorted):
             self._sort(piece)
+
+    def _sort_now(self, pieces: Iterable[TaskSlice]) -> None:
+        """Unlike ``back``, this lets no other task overtake the pieces."""
+        for piece in pieces:
+            piece.enter(SliceState.SORTING)
+            self._sort(piece)
+
+    def _may_join_unsorted(self, piece: TaskSlice) -> bool:
+        return self._lanes.rule_of(piece) is None and self._may_join(piece)
 
     def _may_join(self, piece: TaskSlice) -> bool:
         """Whether tasks of this line may be joined: nothing depends on their submit times or their exact order."""
@@ -177,7 +196,7 @@ class Intake:
         """Sorts a piece by what the local replica knows. The replica may be behind: the claim's answer decides."""
         piece.is_sure = False
         for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
-            if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):
+            if span.outcome in _NOT_FINAL:
                 self.doubt_our_replica(part)
             else:
                 self.route(part, span)
@@ -199,7 +218,7 @@ class Intake:
                     self._state.delays.look_up(piece)
                 else:
                     self.line_up(piece)
-            case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED:
+            case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
                 # A dead task was parked before it was settled, so the position may pass it.
                 self.settled(piece)
                 # A former owner may have written a row. On Kafka the row at this place may be another task's.
@@ -220,7 +239,7 @@ class Intake:
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail):
             return True
-        closed = span.outcome in (Outcome.EXECUTED, Outcome.DEAD, Outcome.CANCELLED)
+        closed = span.outcome is Outcome.EXECUTED or span.outcome in _NOT_FINAL
         if piece.row is not None or closed or not is_kept(piece.batch):
             return False
         # A row in the store proves that its task has not run. So a task that may have run must not get a row.
@@ -252,6 +271,39 @@ class Intake:
         must run it."""
         if piece.batch.after and self._waits_for_tasks(piece):
             return
+        if (rule := self._lanes.rule_of(piece)) is None:
+            self._line_up_free(piece)
+            return
+        for some in piece.unjoined():
+            for part, place in self._lines.enter(some, rule):
+                self._line_up_placed(part, place)
+
+    def placed(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
+        """The ledger has just given these tasks of one partition and handler places for their values."""
+        if rule.merges or any(map(self.may_have_run, pieces)):
+            self._sort_now(pieces)  # a debounced task must wait, and may have been replaced already
+            return
+        for piece in join_placed(pieces, self._may_join):
+            self._line_up_free(piece)
+
+    def _line_up_placed(self, piece: TaskSlice, place: ValuePlace) -> None:
+        piece.enter(SliceState.SORTING)
+        wall_ms = self._state.wall_ms
+        wait_ms = max(place.due_ms - wall_ms, self._ledger.values.wait_ms(place))
+        if is_far_retry(wait_ms) and self._state.delays is not None:
+            self._state.delays.hand_on(piece, wall_ms + wait_ms)
+        elif wait_ms > 0:
+            self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
+        else:
+            if place.due_ms:
+                # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would
+                # keep it from ever getting a busy worker.
+                piece.ready_ms = place.due_ms
+                piece.turn = self._gate.own_ms(place.due_ms), -piece.offset
+            self._line_up_free(piece)
+
+    def _line_up_free(self, piece: TaskSlice) -> None:
+        """Goes on with tasks that wait neither for other tasks nor for their value."""
         if isinstance(piece, JoinedSlice) and not self._may_join(
             piece
         ):  # the handler or its limits have changed
@@ -379,10 +431,7 @@ class Intake:
 
     # --- the store of delayed tasks -----------------------------------------------------------------------------
 
-    def stored(
-        self,
-        event: m.Deferred | m.DelayedMoved | m.DueLoaded | m.DueFetched | m.DueEnqueued | m.LookedUp,
-    ) -> None:
+    def stored(self, event: m.StoreAnswer) -> None:
         """Handles an answer of the store of delayed tasks."""
         if self._state.delays is None:
             return
@@ -394,6 +443,12 @@ class Intake:
                 self._state.delays.moved(ticket)
             case m.DueLoaded():
                 self._state.delays.loaded(event)
+                for partition, shelf in self._state.delays.found_shelves():
+                    self._lines.found(partition, shelf)
+            case m.LinesLoaded():
+                for piece in map(_piece_of, self._lines.loaded(event)):
+                    self._bodies.add(piece)
+                    self._sort(piece)
             case m.DueEnqueued():
                 self._take_due(self._state.delays.enqueued(event))
             case m.DueFetched():
@@ -406,16 +461,12 @@ class Intake:
             case m.LookedUp():
                 for piece in self._state.delays.looked_up(event):
                     self.line_up(piece)
+        for piece, due_ms in self._state.delays.lines_written.take():
+            self._lines.written(piece, due_ms & ~1)
 
     def _take_due(self, due: list[DueEntry]) -> None:
         pieces: list[TaskSlice] = []
-        for found in due:
-            row, item = found.row, found.item
-            batch = batch_of(item)
-            piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
-            if not has_no_time(row.due_ms):
-                piece.ready_ms = row.due_ms
-            piece.weight = weight_of(batch)
+        for piece in map(_piece_of, due):
             if self._backlog.admit_due(piece):
                 pieces.append(piece)
             elif self._state.delays is not None:
@@ -431,12 +482,16 @@ class Intake:
         for piece in self._partitions.take_early(partitions):
             self.back(piece)
         self._state.delays.changed(partitions)
+        self._lines.look_again(partitions)
 
     # --- reading on ---------------------------------------------------------------------------------------------
 
     def read_more(self) -> None:
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
+        if self._lines:
+            self._state.effects.extend(self._lines.loads(is_open and room > 0))
+            room -= self._lines.overflow
         if self._state.delays is not None:
             if is_open:
                 self._state.delays.fetch_left(self._backlog.wanted_from_store)
@@ -449,3 +504,12 @@ class Intake:
             self._state.effects.extend(
                 self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
             )
+
+
+def _piece_of(found: DueEntry) -> TaskSlice:
+    row, batch = found.row, batch_of(found.item)
+    piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
+    if not has_no_time(row.due_ms):
+        piece.ready_ms = row.due_ms
+    piece.weight = weight_of(batch)
+    return piece

@@ -25,7 +25,7 @@ from operator import attrgetter
 import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
-from oncekeeper.log.delay_port import waits_for_queue
+from oncekeeper.log.delay_port import waits_for_queue, waits_for_value
 from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
@@ -33,13 +33,15 @@ WINDOW_MS = 50
 AGE_PART = 8
 """Old tasks are also joined if they were stored within 1 / AGE_PART of their age."""
 JOINED_TASKS_MAX = 1024
+SPLIT_TASKS_MAX = 16
+"""A piece with more tasks than this is cheap enough by itself."""
 TASK_BYTES_MAX = 8 << 10
 """Larger tasks are not joined, because a slice keeps all bodies in memory until its last task has ended."""
 HEAVY_BYTES_MAX = 1 << 20
 """The limit for all bodies of a joined slice. It equals that of a row of the log, because one message to a worker
 may carry all of them."""
 
-_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority")
+_options_of = attrgetter("queue", "handler", "ttr_ms", "then", "attempt", "tracestate", "priority", "per")
 
 
 class _Group(msgspec.Struct):
@@ -104,13 +106,35 @@ def join(
         yield _joined(each) if isinstance(each, _Group) else each
 
 
+def join_placed(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
+    """Joins tasks of one partition that have just got places for their values. Their order does not matter any
+    more, and they may come from any batches."""
+    if len(pieces) < 2 or not may_join(pieces[0]):
+        return list(pieces)
+    found: list[TaskSlice] = []
+    groups: dict[object, _Group] = {}
+    for piece in pieces:
+        batch, row = piece.batch, piece.row
+        is_plain = not (piece.weight or batch.due_ms or batch.after.runs or batch.after.keys)
+        if not is_plain or piece.count > SPLIT_TASKS_MAX or (row and not waits_for_value(row.due_ms)):
+            found.append(piece)
+            continue
+        alike = _options_of(batch), not batch.traceparent, row is None
+        members = (groups.get(alike) or groups.setdefault(alike, _Group({}, 0, 0))).members
+        for at, task_id in enumerate(piece.ids):
+            member = piece.part(at, 1)
+            if len(members) >= JOINED_TASKS_MAX or members.setdefault(task_id, member) is not member:
+                found.append(member)
+    return found + [_joined(group) for group in groups.values()]
+
+
 def _joined(group: _Group) -> TaskSlice:
     first = next(iter(group.members.values()))
     if len(group.members) == 1:
         return first
     if first.batch.ids.keys:
         members = list(group.members.values())
-        ids = Ids((), tuple([member.batch.ids.keys[0] for member in members]))
+        ids = Ids((), tuple([member.batch.ids.keys[member.at] for member in members]))
     else:
         numbers = sorted(group.members)
         members = [group.members[number] for number in numbers]
@@ -118,7 +142,7 @@ def _joined(group: _Group) -> TaskSlice:
     batch = msgspec.structs.replace(
         first.batch,
         ids=ids,
-        bodies=tuple([member.batch.bodies[0] for member in members]),
+        bodies=tuple([member.batch.bodies[member.at] for member in members]),
         keys=(),
         # Use the newest time: if the log's reach covers it, it covers all members (node/session/reach.py).
         submitted_ms=max([member.batch.submitted_ms for member in members]),

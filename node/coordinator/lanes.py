@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.node.coordinator.fair_queues import FairQueues, Line, LineCounts
 from oncekeeper.node.coordinator.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.lane import HandlerFlow, Lane
@@ -121,6 +122,12 @@ class Lanes:
 
     def info(self, piece: TaskSlice) -> HandlerInfo | None:
         return self.handlers.get(piece.batch.handler)
+
+    def rule_of(self, piece: TaskSlice) -> ValueRule | None:
+        """Returns the rule for the tasks' values. That of the message counts only if we lack the handler."""
+        info = self.handlers.get(piece.batch.handler)
+        text = piece.batch.per if info is None else info.per
+        return parse_rule(text) if text else None
 
     def last_info(self, piece: TaskSlice) -> HandlerInfo:
         """Returns the handler of tasks that a worker has got, even if it was removed from the application since."""

@@ -144,6 +144,10 @@ class LimitGate:
         # A client whose clock is far ahead must not put its tasks behind all that come later.
         return min(since_ms, wall_ms + CLOCKS_DIFFER_MS) - self._wall_ahead_ms
 
+    def own_ms(self, wall_ms: int) -> int:
+        """Returns a time of the wall clock by the monotonic one."""
+        return wall_ms - self._wall_ahead_ms
+
     def shared_turn(self, turn: Turn) -> Turn:
         """Returns a turn of this node by the wall clock, which all nodes can compare."""
         return turn[0] + self._wall_ahead_ms, turn[1]
@@ -193,13 +197,15 @@ class LimitGate:
         self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)
         return 0
 
-    def start_within_ms(self, scopes: Scopes) -> int:
+    def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
         """Returns how long after they were claimed tasks must have started; 0: at any time.
 
         A longer time lowers the rate that tasks can reach, so it is as short as the ledger's answers allow.
         """
         limits = (self._ledger.limits.by_scope.get(scope) for scope in scopes)
         windows = [limit.window_ms for limit in limits if limit is not None and limit.starts]
+        if value_window_ms:
+            windows.append(value_window_ms)
         if not windows:
             return 0
         return min(

@@ -22,12 +22,27 @@ from oncekeeper.node.coordinator.due_queue import LoadDue as LoadDue
 from oncekeeper.node.coordinator.flows import FlowsWalked as FlowsWalked
 from oncekeeper.node.coordinator.flows import WalkFlows as WalkFlows
 from oncekeeper.node.coordinator.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.value_store import LinesLoaded as LinesLoaded
+from oncekeeper.node.coordinator.value_store import LoadLines as LoadLines
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
 from oncekeeper.raft.ledger.commands import Answer, Command
 from oncekeeper.worker.messages import HandlerInfo, Report, Work
 
 # --- what the coordinator is given ----------------------------------------------------------------------------
+
+
+class ValueSettings(msgspec.Struct, frozen=True):
+    """Bounds for the tasks that wait for a place for their value (value_lines.py)."""
+
+    tasks_max: int = 65_536  # in memory; beyond, each line keeps one task, and a blocked line none
+    line_tasks: int = 256  # of one line in memory
+    ready_max: int = 4_096  # lines of one handler and partition that wait in memory for their turn
+    placed_max: int = 512  # tasks of one handler and partition that have a place, and were not claimed yet
+    merging_max: int = 4_096  # the same with unique or debounce, where such a task may wait for long
+    sweep_rows: int = 256  # rows of one step of a sweep (value_shelf.py)
+    sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
+    idle_ms: int = 5_000  # how long a blocked line stays in memory
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
@@ -54,6 +69,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     lost_attempts_max: int = 20  # attempts lost with worker or node, beyond the handler's retries
     served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
     tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
+    values: ValueSettings = ValueSettings()
 
 
 LedgerReads = reads.LedgerReads
@@ -183,6 +199,12 @@ class TasksEnded(msgspec.Struct, frozen=True):
     ids: Ids
 
 
+class PlacesFreed(msgspec.Struct, frozen=True):
+    """The values with these keys may have a free place."""
+
+    keys: tuple[bytes, ...]
+
+
 class Answers(msgspec.Struct, frozen=True):
     """The answer to Propose."""
 
@@ -268,11 +290,12 @@ class Drain(msgspec.Struct, frozen=True):
     """The node is about to stop: it claims nothing more, and running tasks may finish."""
 
 
+StoreAnswer = Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp | LinesLoaded
 Event = (
     SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
     | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
     | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
-    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | FlowsWalked
+    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PlacesFreed | LinesLoaded | FlowsWalked
 )  # fmt: skip
 
 
@@ -392,9 +415,11 @@ class Release(msgspec.Struct, frozen=True):
     count: int
 
 
+StoreRead = LoadDue | FetchDue | LookUp | LoadLines
 Effect = (
     Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
     | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
+    | LoadLines
 )  # fmt: skip
 
 

@@ -93,6 +93,7 @@ class _Partition:
     next_offset: int
     committed: int
     reading: bool = False
+    is_held: bool = False
     exhausted: bool = False
     has_grown: bool = False
     """Whether tasks were appended while the partition was being read. The read may have missed them."""
@@ -152,6 +153,10 @@ class Partitions:
         return {
             number: partition.epoch for number, partition in self._owned.items() if not self.is_paused(number)
         }
+
+    def all_epochs(self) -> dict[int, int]:
+        """The same with the paused ones."""
+        return {number: partition.epoch for number, partition in self._owned.items()}
 
     def is_paused(self, number: int) -> bool:
         """Whether the partition is not read now, because all its tasks are of a paused queue."""
@@ -282,7 +287,8 @@ class Partitions:
                 break
             # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
             in_memory = partition.in_memory()
-            if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
+            is_closed = partition.reading or partition.is_held or self.is_paused(number)
+            if is_closed or in_memory >= 2 * self._settings.window_max:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
             may_go_on = may_go_on and (not self.queues or needs(self.queues.get(number, "")))
@@ -319,6 +325,11 @@ class Partitions:
             partition.exhausted = event.exhausted and not has_grown
             partition.next_offset = event.next_offset
         return True
+
+    def hold_reads(self, number: int, epoch: int, holds: bool) -> None:
+        """Reads nothing more of the partition while tasks of the last read must not be overtaken."""
+        if self.is_current(number, epoch):
+            self._owned[number].is_held = holds
 
     def read_again(self, number: int) -> LineName | None:
         """Returns the line for which the partition was read last, if that was a second read."""

@@ -6,7 +6,8 @@ page, and leaves out the queues that are paused: their rows are not even read, h
 
 A partition is looked through when this node gets it, when a queue was paused or resumed, and again at intervals,
 because a write of the partition's former owner may reach the store late. A look also finds the tasks that wait for
-other tasks (node/coordinator/dependents.py): their rows come after those of the queues.
+other tasks (node/coordinator/dependents.py): their rows come after those of the queues. The rows of values
+come last. There may be millions, so a look only finds out which shelves have some (value_shelf.py).
 """
 
 from __future__ import annotations
@@ -14,8 +15,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, when_resumed
+from oncekeeper.log.delay_port import (
+    SHELF_NUMBERS,
+    WHEN_RESUMED_MS,
+    Delayed,
+    shelf_of,
+    waits_for_value,
+    when_resumed,
+)
 from oncekeeper.node.coordinator.due_queue import OFFSET_MAX, LoadDue
+from oncekeeper.node.coordinator.slices import Left
 
 PAGE_ROWS = 1_024
 _END_MS = 2 * WHEN_RESUMED_MS
@@ -36,6 +45,8 @@ class ResumedTasks:
         self._looks: dict[int, _Look] = {}
         self._epochs: dict[int, int] = {}  # of the partitions that this node owns
         self._paused: list[int] = []  # the due times of paused queues, ascending
+        self.shelves: Left[tuple[int, int | None]] = Left()
+        """Partitions, each with a shelf that has rows there, or with None at the end of a look."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""
@@ -81,13 +92,21 @@ class ResumedTasks:
             look.anew = False
             return ()
         if len(rows) == load.limit:
-            look.after = rows[-1]
+            last = rows[-1]
+            is_of_value = waits_for_value(last.due_ms)
+            look.after = (
+                _before(last.partition, shelf_of(last.due_ms) + SHELF_NUMBERS) if is_of_value else last
+            )
         elif load.until_ms < _END_MS - 1:
             # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
             look.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._looks[load.partition]
-        return rows
+        firsts = {shelf_of(row.due_ms): None for row in rows if waits_for_value(row.due_ms)}
+        self.shelves += [(load.partition, first) for first in firsts]
+        if load.partition not in self._looks:
+            self.shelves.append((load.partition, None))
+        return [row for row in rows if not waits_for_value(row.due_ms)] if firsts else rows
 
 
 def is_look(load: LoadDue) -> bool:

@@ -115,6 +115,9 @@ class Closings:
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
+    def __iter__(self) -> Iterator[Closing]:
+        return iter(self._waiting)
+
     def append(self, closing: Closing) -> None:
         closing.piece.enter(SliceState.SETTLING)
         self._waiting.append(closing)

@@ -42,6 +42,7 @@ class SliceState(Enum):
     ELSEWHERE = "does not run such tasks, and waits for a node that does"
     BLOCKED = "waits until the tasks before it were executed"
     WALKING = "is looking up the tasks of the flow before it, in the log and the outbox"
+    IN_LINE = "keeps it in the line of its value"
     FORWARDING = "is moving it to a node that serves its queue"
     IN_DOUBT = "is looking for evidence whether it took effect"
     STORING = "is writing it to the store of delayed tasks, or looks for it there"
@@ -52,12 +53,12 @@ class SliceState(Enum):
 
 _S = SliceState
 _LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # to other nodes
-_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING})  # the tasks before it are looked at
+_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})  # it may wait for other tasks
 MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     # to itself: after a Confirm a suspect that nobody holds is sorted anew
     _S.SORTING: _LEFT
     | _LINKED
-    | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PASSED},
+    | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
     _S.READY: _LEFT | _LINKED | {_S.READY, _S.CLAIMING, _S.HELD, _S.SORTING, _S.STORING},
     _S.CLAIMING: _LEFT
     | _LINKED
@@ -70,6 +71,7 @@ MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
     _S.ELSEWHERE: frozenset({_S.SORTING}),
     _S.BLOCKED: frozenset({_S.SORTING, _S.STORING}),
     _S.WALKING: frozenset({_S.SORTING, _S.STORING}),
+    _S.IN_LINE: frozenset({_S.SORTING, _S.STORING}),
     _S.FORWARDING: frozenset({_S.PASSED}),
     _S.IN_DOUBT: frozenset({_S.SORTING, _S.PARKING, _S.CONFIRMING}),
     _S.STORING: _LEFT | _LINKED | {_S.READY, _S.HELD, _S.STORING, _S.SORTING, _S.PASSED},
@@ -222,8 +224,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
     and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
     part with one task is a usual slice again, with the header that the task has in the log.
 
-    Tasks from the store have a row each, and all these rows have the same due time. ``row`` is one of them, so it
-    does not tell where the tasks stand.
+    Tasks from the store have a row each, and all these rows have the same due time, or each that of its value.
+    ``row`` is one of them, so it does not tell where the tasks stand.
     """
 
     members: list[TaskSlice]

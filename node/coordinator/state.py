@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.admissions import Admissions
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.body_room import BodyRoom
 from oncekeeper.node.coordinator.dead_letters import Parking
@@ -24,6 +25,7 @@ from oncekeeper.node.coordinator.settlements import Closings
 from oncekeeper.node.coordinator.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
+from oncekeeper.node.coordinator.value_lines import ValueLines
 from oncekeeper.node.coordinator.working import Working
 
 
@@ -51,6 +53,8 @@ class CoordinatorState:
         self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         self.dependents = Dependents(ledger, self.partitions)
+        self.lines = ValueLines(settings.values, ledger, self.partitions, self.bodies)
+        self.admissions = Admissions(settings.values, ledger, self.lines)
         self.delays: Delays | None = None
         """None if the log keeps no delayed tasks."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
@@ -66,7 +70,9 @@ class CoordinatorState:
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         self.now_ms, self.wall_ms = now_ms, wall_ms
+        self.lines.now_ms = now_ms
         self.gate.set_clocks(now_ms, wall_ms)
         if self.delays is None and self.settings.delays:  # only now, because it begins at the present time
             due = DueQueue(DueSettings(), wall_ms)
             self.delays = Delays(self.partitions, self.numbers, due, self.dependents, self.ledger)
+            self.lines.store = self.delays

@@ -20,6 +20,7 @@ from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import RELOAD_MS, answer_of_store
+from oncekeeper.node.coordinator.resumed import is_look
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart
 
@@ -27,6 +28,7 @@ _log = logging.getLogger("oncekeeper.node")
 
 POLL_MS = 5
 _DUE = m.FetchDue, m.EnqueueDue
+CATCH_UP_S = 3.0
 
 
 class OpenRows:
@@ -70,6 +72,9 @@ class DelayEffects:
 
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
+    _asked_epoch = 0
+    _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
+    _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _writing: set[int] = field(factory=set, init=False)
 
     def watch(self) -> None:
@@ -83,7 +88,25 @@ class DelayEffects:
         if self._log.delay_index is not None:
             self._log.delay_index.expect()
 
-    def look(self, effect: m.LoadDue | m.FetchDue | m.LookUp) -> None:
+    def may_lag(self, effect: m.LoadDue | m.LoadLines) -> bool:
+        """Whether the read may miss rows that the partition's former owner has stored, because they are not in our
+        index yet. Then an ordered task could overtake them."""
+        if self._log.group is None or effect.epoch <= self._current_epoch:
+            return False
+        self._asked_epoch = max(self._asked_epoch, effect.epoch)
+        return isinstance(effect, m.LoadLines) or is_look(effect)
+
+    async def look_when_current(self, effect: m.LoadDue | m.LoadLines) -> None:
+        async with self._catching_up:
+            if effect.epoch > self._current_epoch and self._log.delay_index is not None:
+                epoch = self._asked_epoch
+                await self._log.delay_index.see(
+                    CATCH_UP_S
+                )  # if it fails, reads fail until the index is current
+                self._current_epoch = epoch
+        self.look(effect)
+
+    def look(self, effect: m.StoreRead) -> None:
         self._log.ask(
             lambda log: answer_of_store(self._store(log, effect), effect),
             lambda event: self._seen(effect, event),
@@ -102,13 +125,13 @@ class DelayEffects:
         self._notes["delayed keys"] = f"delayed tasks cannot be read: {error}"
         self._locked_ms = self._clock.monotonic_ms()
 
-    def _failed(self, effect: m.LoadDue | m.FetchDue | m.LookUp, error: LogUnusable) -> None:
+    def _failed(self, effect: m.StoreRead, error: LogUnusable) -> None:
         if "delays" not in self._notes:  # warn once, although each partition fails
             _log.warning("delayed tasks cannot be read: %s; trying again", error)
         self._notes["delays"] = f"delayed tasks cannot be read: {error}"
         asyncio.get_running_loop().call_later(DISK_RETRY_MS / 1000, self.look, effect)
 
-    def _seen(self, effect: m.LoadDue | m.FetchDue | m.LookUp, event: m.Event) -> None:
+    def _seen(self, effect: m.StoreRead, event: m.Event) -> None:
         self._notes.pop("delays", None)
         if self._locked_ms and self._clock.monotonic_ms() > self._locked_ms + 2 * RELOAD_MS:
             self._notes.pop("delayed keys", None)

@@ -34,6 +34,7 @@ from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Answer,
     Answered,
     Claim,
@@ -158,7 +159,9 @@ class Performer:
                 self._spawn(self._walk(effect))
             case m.Forward(ticket, tasks):
                 self._spawn(self._forward(ticket, tasks))
-            case m.LoadDue() | m.FetchDue() | m.LookUp():
+            case m.LoadDue() | m.LoadLines() if self._delays.may_lag(effect):
+                self._spawn(self._delays.look_when_current(effect))
+            case m.LoadDue() | m.FetchDue() | m.LookUp() | m.LoadLines():
                 asyncio.get_running_loop().call_soon(self._delays.look, effect)
             case _:
                 assert_never(effect)
@@ -168,7 +171,8 @@ class Performer:
         settles = any(isinstance(command, Settle) for command in commands)
         self._crash.reached("before_claim", claims)
         self._crash.reached("before_settle", settles)
-        if claims and not await self._guard.may_claim():
+        needs_guard = claims or any(isinstance(command, Admit) for command in commands)
+        if needs_guard and not await self._guard.may_claim():
             answers = await self._without_claims(commands)
         else:
             answers = (await self._proposer.propose(commands)).answers
@@ -180,10 +184,12 @@ class Performer:
         self.feed(m.Answers(effect.ticket, answers))
 
     async def _without_claims(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
-        """Proposes all but the claims. The coordinator asks for those again later."""
-        rest = tuple(command for command in commands if not isinstance(command, Claim))
+        """Proposes all but the claims and the requests for places. The coordinator asks for those again later."""
+        rest = tuple(command for command in commands if not isinstance(command, Claim | Admit))
         answers = iter((await self._proposer.propose(rest)).answers if rest else ())
-        return tuple(_NOT_NOW if isinstance(command, Claim) else next(answers) for command in commands)
+        return tuple(
+            _NOT_NOW if isinstance(command, Claim | Admit) else next(answers) for command in commands
+        )
 
     async def _give_back(
         self, commands: tuple[Command, ...], answers: tuple[Answer, ...]

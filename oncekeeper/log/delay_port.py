@@ -18,7 +18,8 @@ Without a store, delayed tasks wait in memory, cannot be rescheduled, and hold b
 
 Tasks of a paused queue wait here, too, until the queue is resumed. Instead of a due time, such a row has a number
 that is made from the queue's name (``when_resumed``). So the store needs no special rule for them. The same is true
-of tasks that wait until other tasks were executed (``when_executed``).
+of tasks that wait until other tasks were executed (``when_executed``), or for a place for their value
+(``when_admitted``).
 """
 
 from __future__ import annotations
@@ -44,6 +45,10 @@ WHEN_RESUMED_MS = 1 << 47
 WHEN_EXECUTED_MS = WHEN_RESUMED_MS + (1 << 46)
 """Due times from this number on (the year 8659) mean "when another task was executed". All of them are before the
 year 10000, because a message must be able to name them."""
+WHEN_ADMITTED_MS = WHEN_EXECUTED_MS + (1 << 41)
+"""Due times from this number on (the year 8729) mean "when the ledger has a place for the task's value"."""
+SHELF_NUMBERS = 1 << 40
+"""The values of one handler, or of one order, have numbers in one range of this size. There are 32 such ranges."""
 
 
 @lru_cache(maxsize=4096)
@@ -60,13 +65,29 @@ def when_executed(key: int, may_have_run: bool) -> int:
     return WHEN_EXECUTED_MS + 2 * key + may_have_run
 
 
+def when_admitted(key: bytes) -> int:
+    """Returns the due time of tasks that wait for the value with this key (oncekeeper/message/value_keys.py). As in
+    ``when_resumed``, it is even, and the odd number after it is for tasks that may have run already."""
+    return WHEN_ADMITTED_MS + (int.from_bytes(key[:6], "big") & (32 * SHELF_NUMBERS - 2))
+
+
+def shelf_of(due_ms: int) -> int:
+    """Returns the first number of the range in which this value's number is."""
+    return due_ms - due_ms % SHELF_NUMBERS
+
+
 def has_no_time(due_ms: int) -> bool:
-    """Whether the tasks wait for their queue to be resumed or for other tasks, instead of for a time."""
+    """Whether the tasks wait for their queue to be resumed, for other tasks or for their value, instead of for a
+    time."""
     return due_ms >= WHEN_RESUMED_MS
 
 
 def waits_for_tasks(due_ms: int) -> bool:
-    return due_ms >= WHEN_EXECUTED_MS
+    return WHEN_EXECUTED_MS <= due_ms < WHEN_ADMITTED_MS
+
+
+def waits_for_value(due_ms: int) -> bool:
+    return due_ms >= WHEN_ADMITTED_MS
 
 
 def waits_for_queue(due_ms: int) -> bool:
@@ -95,6 +116,11 @@ class Delayed(msgspec.Struct, frozen=True, order=True, gc=False):
     @property
     def end(self) -> int:
         return self.offset + self.count
+
+    @property
+    def line(self) -> int:
+        """The number of the value for which the tasks wait, if they do."""
+        return self.due_ms & ~1
 
     @property
     def may_have_run(self) -> bool:

@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionOpened,
     Testify,
     Testimony,
+    ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -71,6 +72,7 @@ class World:
     wall_ahead_ms: int = 0
     ready_max: int = 65_536
     bodies_bytes_max: int = 512 << 20
+    values: m.ValueSettings = field(default_factory=m.ValueSettings)
     served: dict[str, frozenset[str]] = field(default_factory=dict)
     """The queues that each node serves. Nodes that are not named serve all."""
     slots: dict[str, int] = field(default_factory=lambda: {"cpu": 2})
@@ -97,6 +99,9 @@ class World:
                 news = m.TasksCancelled(event.ids) if isinstance(event, Deleted) else m.Tick()
                 for node in list(self.nodes.values()):
                     node.feed(news)
+            elif isinstance(event, ValuesFreed):
+                for node in list(self.nodes.values()):
+                    node.feed(m.PlacesFreed(event.keys))
         if len(ended := ended_by(effects)):
             for node in list(self.nodes.values()):
                 node.feed(m.TasksEnded(ended))
@@ -205,6 +210,7 @@ class FakeNode(CoordinatorDriver[World]):
             delays=True,
             ready_max=world.ready_max,
             bodies_bytes_max=world.bodies_bytes_max,
+            values=world.values,
             served=world.served.get(name, frozenset()),
         )
         super().__init__(world, settings, incarnation)

@@ -1,0 +1,121 @@
+"""The tasks of one value in one partition that wait for a place, in the order of the log (pure).
+
+The first ones are in memory, and the others in the store. A task may ask for a place only if no task with a lower
+offset can be in the store: that is the whole promise of order on this side (``known_to``).
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.value_store import ALL
+
+UNKNOWN: Final = -1
+
+
+class InLine(msgspec.Struct, eq=False, gc=False):
+    """Neighbouring tasks with the same value."""
+
+    piece: TaskSlice
+    key: bytes
+    rule: ValueRule
+
+    def part(self, at: int, count: int) -> InLine:
+        return self if count == self.piece.count else InLine(self.piece.part(at, count), self.key, self.rule)
+
+
+class ValueLine(msgspec.Struct, eq=False, gc=False):
+    partition: int
+    number: int
+    """Stands for the value in the store. If two values have the same number, they share the line."""
+    known_to: int
+    """All tasks of the line below this offset are in ``entries``. UNKNOWN: the store was not asked yet."""
+    active_ms: int
+    """When it was opened, or a task got a place."""
+    entries: list[InLine] = []
+    tasks: int = 0
+    writing: dict[int, int] = {}
+    """How many writes to the store are under way for the pieces at each offset."""
+    load_to: int | None = None
+    """During a load: the lowest offset that the load may miss, because it was written at the same time."""
+    is_ready: bool = False  # its value has a free place, and it waits for its turn to ask
+    is_asking: bool = False
+    is_leaving: bool = False  # it is forgotten when the store has all its tasks
+    is_swept: bool = False
+    has_searched: bool = False  # whether a load has looked for the tasks that hold the value's places
+
+    @property
+    def head(self) -> InLine | None:
+        """The tasks that are next, if they are in memory."""
+        entries = self.entries
+        return entries[0] if entries and entries[0].piece.offset < self.known_to else None
+
+    def add(self, entry: InLine) -> None:
+        if not self.entries or entry.piece.offset >= self.entries[-1].piece.offset:
+            self.entries.append(entry)
+        else:
+            insort(self.entries, entry, key=lambda each: each.piece.offset)
+        self.tasks += entry.piece.count
+
+    def take(self, count: int) -> list[InLine]:
+        """Takes out up to ``count`` tasks from the head on, as long as they have its handler and value."""
+        first, taken, whole = self.entries[0], [], 0
+        for entry in self.entries:
+            piece = entry.piece
+            some = min(count, piece.count, self.known_to - piece.offset)
+            if some <= 0 or entry.key != first.key or piece.batch.handler != first.piece.batch.handler:
+                break
+            taken.append(entry.part(0, some))
+            count -= some
+            self.tasks -= some
+            if some < piece.count:
+                entry.piece = piece.part(some, piece.count - some)
+                break
+            whole += 1
+        del self.entries[:whole]
+        return taken
+
+    def cut(self, kept: int) -> Iterator[TaskSlice]:
+        """Takes out the tasks that go to the store: all but the first ``kept``, and those behind stored ones."""
+        while self.entries:
+            entry = self.entries[-1]
+            piece = entry.piece
+            if 0 <= self.known_to <= piece.offset or self.tasks - piece.count >= kept:
+                self.entries.pop()
+            elif self.tasks > kept:
+                stays = piece.count - (self.tasks - kept)
+                entry.piece, piece = piece.part(0, stays), piece.part(stays, piece.count - stays)
+            else:
+                return
+            self.tasks -= piece.count
+            self.missed(piece.offset)
+            yield piece
+
+    def missed(self, offset: int) -> None:
+        """The task at this offset is in the store, or on its way there, and not in memory."""
+        self.known_to = min(self.known_to, offset)
+        if self.load_to is not None:
+            self.load_to = min(self.load_to, offset)
+
+    def written(self, offset: int) -> None:
+        if left := self.writing.pop(offset) - 1:
+            self.writing[offset] = left
+
+    def begin_load(self) -> bool:
+        """Returns False if a load would find nothing that may go next, because of a write that is under way."""
+        load_to = min(self.writing, default=ALL)
+        if self.load_to is not None or load_to <= max(0, self.known_to):
+            return False
+        self.load_to = load_to
+        return True
+
+    def loaded(self, end: int) -> None:
+        """The caller adds the loaded tasks, which are all that the store has up to ``end``."""
+        assert self.load_to is not None
+        self.known_to, self.load_to = min(end, self.load_to), None

@@ -1,0 +1,427 @@
+"""Lets tasks with a rule for their value (``per``) wait in a line for each value, until they have a place (pure).
+
+    read --> line in memory --Admit--> has a place: from here on it is a usual task
+               |       ^          `--> merged into another task: the position passes it
+               v       | load
+             the store of delayed tasks
+
+The ledger gives the places (raft/ledger/values.py). This node reads its own replica first, so that it rarely asks
+in vain. A line whose value has no free place is *blocked*, and costs nothing until the ledger names that value.
+
+Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
+into memory goes to the store: the tail of a long line, lines that are blocked for long, and further lines of a
+handler that has many already. Lines that may go on take turns. Only so many tasks have a place as the workers can
+use soon, so the ledger's memory does not grow with the backlog either.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import groupby, islice
+
+import msgspec
+from attrs import define, field
+
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.delay_port import Delayed, shelf_of, when_admitted
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator.body_room import BodyRoom
+from oncekeeper.node.coordinator.delays import Delays, DueEntry
+from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
+from oncekeeper.node.coordinator.partitions import Partitions
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.value_line import UNKNOWN, InLine, ValueLine
+from oncekeeper.node.coordinator.value_shelf import ValueShelf
+from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted, LoadLines
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
+
+FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
+CROWDED_SWEEP_MS = 1_000
+"""A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
+handlers."""
+READY_IDLE = 120
+"""A line that is not blocked stays in memory this many times as long as a blocked one."""
+
+Turns = tuple[int, str, bool]
+"""Names the lines that take turns: a partition, a handler, and whether their tasks add to the places."""
+
+
+class OwnedLines(msgspec.Struct, eq=False):
+    """The lines of one partition."""
+
+    partition: int
+    epoch: int
+    lines: dict[int, ValueLine] = {}
+    shelves: dict[int, ValueShelf] = {}
+    is_known: bool = False
+    """Whether ``shelves`` has all shelves that have rows."""
+    wanted: dict[int, ValueLine] = {}
+    is_loading: bool = False
+
+
+@define(eq=False, slots=False)
+class ValueLines:
+    _settings: ValueSettings
+    _ledger: LedgerReads
+    _partitions: Partitions
+    _bodies: BodyRoom
+
+    store: Delays | None = field(default=None, init=False)
+    """None if the log keeps no delayed tasks."""
+    tasks = 0
+    """How many tasks wait in memory."""
+    now_ms = 0
+    ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
+    ending: Mapping[bytes, int] = field(factory=dict, init=False)
+    """While a proposal is made: how many places of each value its settlements give up."""
+    _owned: dict[int, OwnedLines] = field(factory=dict, init=False)
+    _changed: dict[ValueLine, None] = field(factory=dict, init=False)
+    _is_used = False
+    _idle_look_ms = 0
+    _crowded_sweep_ms = 0
+
+    def __bool__(self) -> bool:
+        """False as long as this node has met no task with a rule."""
+        return self._is_used
+
+    def assign(self, epochs: Mapping[int, int]) -> None:
+        """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
+        for number, owned in list(self._owned.items()):
+            if epochs.get(number) != owned.epoch:
+                self.tasks -= sum(line.tasks for line in self._owned.pop(number).lines.values())
+                self.ready = {turns: lines for turns, lines in self.ready.items() if turns[0] != number}
+        self._changed = dict.fromkeys(filter(self.has, self._changed))
+        for number in sorted(epochs.keys() - self._owned.keys()):
+            self._owned[number] = OwnedLines(number, epochs[number])
+
+    def has(self, line: ValueLine) -> bool:
+        owned = self._owned.get(line.partition)
+        return owned is not None and owned.lines.get(line.number) is line
+
+    # --- tasks come -------------------------------------------------------------------------------------------
+
+    def enter(self, piece: TaskSlice, rule: ValueRule) -> list[tuple[TaskSlice, ValuePlace]]:
+        """Puts the tasks into their lines. Returns those that have a place already."""
+        if not self._partitions.is_ours(piece):
+            return []
+        self._is_used = True
+        piece.enter(SliceState.IN_LINE)
+        owned, places = self._owned[piece.partition], self._ledger.values.places
+        keys = value_keys(rule, piece.batch.handler, piece.bodies)
+        placed, at = [], 0
+        for (key, place), same in groupby(zip(keys, map(places.get, piece.ids), strict=True)):
+            count = len(list(same))
+            if place is None:
+                self.add(self._line(owned, when_admitted(key)), InLine(piece.part(at, count), key, rule))
+            else:
+                placed.append((piece.part(at, count), place))
+            at += count
+        return placed
+
+    def _line(self, owned: OwnedLines, number: int) -> ValueLine:
+        line = owned.lines.get(number)
+        if line is None:
+            shelf = owned.shelves.get(shelf_of(number))
+            may_be_stored = not owned.is_known if shelf is None else shelf.may_have(number)
+            known_to = UNKNOWN if may_be_stored and self.store is not None else ALL
+            line = owned.lines[number] = ValueLine(owned.partition, number, known_to, self.now_ms)
+        return line
+
+    def add(self, line: ValueLine, entry: InLine) -> None:
+        line.add(entry)
+        self.tasks += entry.piece.count
+        self.wake(line)
+
+    def take(self, line: ValueLine, count: int) -> list[InLine]:
+        before, taken = line.tasks, line.take(count)
+        self.tasks -= before - line.tasks
+        return taken
+
+    def wake(self, line: ValueLine) -> None:
+        line.is_leaving = False
+        self._changed[line] = None
+
+    def take_all(self) -> list[TaskSlice]:
+        """Takes out all tasks, because the rules may have changed. The caller must sort them again at once."""
+        pieces = self.pieces()
+        for owned in self._owned.values():
+            for line in owned.lines.values():
+                line.entries, line.tasks = [], 0
+        self.tasks = 0
+        self.freed(None)
+        return pieces
+
+    # --- places become free -----------------------------------------------------------------------------------
+
+    def freed(self, keys: Iterable[bytes] | None) -> None:
+        """These values may have a free place now; None: any value."""
+        if keys is None:
+            self.look_again(self._owned)
+            return
+        numbers = list(map(when_admitted, keys))
+        self.wake_lines(numbers)
+        for owned in self._owned.values():
+            for number in numbers if owned.shelves else ():
+                if (shelf := owned.shelves.get(shelf_of(number))) is not None and shelf.is_noted(number):
+                    self.wake(self._line(owned, number))
+
+    def wake_lines(self, numbers: Collection[int]) -> None:
+        for owned in self._owned.values() if numbers else ():
+            for line in filter(None, map(owned.lines.get, numbers)) if owned.lines else ():
+                self.wake(line)
+
+    def look_again(self, partitions: Iterable[int]) -> None:
+        """Looks at all lines of these partitions, in memory and in the store."""
+        for owned in filter(None, map(self._owned.get, partitions)):
+            for shelf in owned.shelves.values():
+                shelf.is_due = True
+            for line in owned.lines.values():
+                self.wake(line)
+
+    def free(self, head: InLine) -> int:
+        """Returns how many tasks from the head of a line on would get a place."""
+        values = self._ledger.values
+        free = values.free(head.key, head.rule, self.ending.get(head.key, 0))
+        # A former owner of the partition may have asked for the head since we put it into the line.
+        return free or int(next(iter(head.piece.ids)) in values.places)
+
+    def turns_of(self, head: InLine) -> Turns:
+        is_merged = head.rule.merges and self._ledger.values.open_place(head.key) is not None
+        return head.piece.partition, head.piece.batch.handler, not is_merged
+
+    # --- what happens with a line -----------------------------------------------------------------------------
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._changed)
+
+    def examine(self) -> None:
+        """Decides for each line that has changed whether it asks for places, needs a load, or goes to the store."""
+        changed, self._changed = self._changed, {}
+        for line in changed:
+            owned = self._owned[line.partition]
+            if line.is_leaving:
+                self._forget_if_done(owned, line)
+            elif not (line.is_ready or line.is_asking or self._goes_on(owned, line)):
+                self._leave(owned, line)
+            elif line.entries:
+                self._cut(line, self._kept(line))
+            elif line.known_to == ALL:
+                self._forget_if_done(owned, line)
+
+    def _goes_on(self, owned: OwnedLines, line: ValueLine) -> bool:
+        """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
+        head = line.head
+        if head is not None and not self.free(head):
+            if self._holders_behind(line):
+                owned.wanted[line.number] = line
+                return True
+            return self.tasks <= self._settings.tasks_max or not self._may_store
+        if line.entries:
+            turns = self.turns_of(line.entries[0])
+            if self._is_crowded(owned, line, turns):
+                return False
+            if head is not None:
+                line.is_ready = True
+                self.ready.setdefault(turns, deque()).append(line)
+        if head is None and line.known_to != ALL:
+            owned.wanted[line.number] = line
+        return True
+
+    def _holders_behind(self, line: ValueLine) -> tuple[int, ...]:
+        """Returns the offsets of tasks that block the line, and may stand further back in it. That happens if a
+        retry or a delayed task has joined the line in front of them."""
+        if line.has_searched or line.known_to == ALL or (head := line.head) is None:
+            return ()
+        places = (each for each in self._ledger.values.holders(head.key) if each.partition == line.partition)
+        return tuple([place.offset for place in places if place.offset >= line.known_to])
+
+    def _is_crowded(self, owned: OwnedLines, line: ValueLine, turns: Turns) -> bool:
+        """Whether too many lines wait for their turn. Those from a sweep go first, because they have waited."""
+        waiting, settings = len(self.ready.get(turns, ())), self._settings
+        if waiting < settings.ready_max or not self._may_store:
+            return False
+        shelf = self._shelf(owned, line.number)
+        shelf.crowded.add(turns[1])
+        is_crowded = not line.is_swept or waiting >= settings.ready_max + 2 * settings.sweep_rows
+        shelf.is_due |= is_crowded
+        return is_crowded
+
+    def _kept(self, line: ValueLine) -> int:
+        """Returns how many tasks the line may keep in memory."""
+        settings = self._settings
+        if line.entries and line.entries[0].piece.weight and self._bodies.free < self._bodies.total:
+            return 1
+        if self.tasks > settings.tasks_max:
+            return 1
+        if line.entries and line.entries[0].rule.merges and (line.is_ready or line.is_asking):
+            return max(1, settings.tasks_max // 4)  # they all go at once
+        return max(
+            1, settings.line_tasks if 2 * self.tasks < settings.tasks_max else settings.line_tasks // 16
+        )
+
+    @property
+    def _may_store(self) -> bool:
+        return self.store is not None and self._ledger.version >= VALUES_SINCE
+
+    @property
+    def overflow(self) -> int:
+        """How many tasks take the room of others, because the lines cannot go to the store."""
+        return 0 if self._may_store else self.tasks
+
+    def _cut(self, line: ValueLine, kept: int) -> None:
+        if self.store is None or not self._may_store or (line.tasks <= kept and line.known_to == ALL):
+            return
+        for piece in reversed(list(line.cut(kept))):
+            self.tasks -= piece.count
+            may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
+            if self.store.until_admitted(piece, line.number + may_have_run):
+                line.writing[piece.offset] = line.writing.get(piece.offset, 0) + 1
+
+    def _leave(self, owned: OwnedLines, line: ValueLine) -> None:
+        self._cut(line, 0)
+        line.is_leaving = True
+        owned.wanted.pop(line.number, None)
+        self._forget_if_done(owned, line)
+
+    def _forget_if_done(self, owned: OwnedLines, line: ValueLine) -> None:
+        if not (line.writing or line.is_ready or line.is_asking) and line.load_to is None:
+            del owned.lines[line.number]
+            owned.wanted.pop(line.number, None)
+            if line.known_to != ALL:
+                self._shelf(owned, line.number).note(line.number)
+
+    def _shelf(self, owned: OwnedLines, number: int, is_new: bool = True) -> ValueShelf:
+        """``is_new``: False if the store has rows of it that another node has written."""
+        first = shelf_of(number)
+        if first not in owned.shelves:
+            round_ms = self.now_ms + self._settings.sweep_ms
+            owned.shelves[first] = ValueShelf(first, owned.is_known and is_new, round_ms)
+        return owned.shelves[first]
+
+    def _leave_idle(self) -> None:
+        """Stores lines that make no progress, because their tasks hold back the position of the partition."""
+        idle_ms = self._settings.idle_ms
+        self._idle_look_ms = self.now_ms + idle_ms
+        for turns, lines in list(self.ready.items()):
+            while lines and lines[0].active_ms < self.now_ms - READY_IDLE * idle_ms:
+                line = lines.popleft()
+                line.is_ready = False
+                shelf = self._shelf(self._owned[line.partition], line.number)
+                shelf.is_due = True
+                self._leave(self._owned[line.partition], line)
+            if not lines:
+                del self.ready[turns]
+        for owned in self._owned.values():
+            for line in [line for line in owned.lines.values() if line.active_ms < self.now_ms - idle_ms]:
+                if (
+                    not (line.is_ready or line.is_asking or line.number in owned.wanted)
+                    and line.head is not None
+                ):
+                    if self.free(line.head):
+                        self.wake(line)
+                    else:
+                        self._leave(owned, line)
+
+    # --- the store --------------------------------------------------------------------------------------------
+
+    def found(self, partition: int, number: int | None) -> None:
+        """The store has a row with this number. None: each shelf that has rows was named."""
+        owned = self._owned[partition]
+        if number is None:
+            owned.is_known = True
+        else:
+            self._is_used = True
+            if shelf_of(number) not in owned.shelves:
+                self._shelf(owned, number, is_new=False)
+
+    def written(self, piece: TaskSlice, number: int) -> None:
+        line = self._owned[piece.partition].lines[number]
+        line.written(piece.offset)
+        self._changed[line] = None
+
+    def loads(self, may_load: bool) -> Iterator[LoadLines]:
+        """Yields what to ask the store for now: one load at a time for each partition."""
+        self.examine()
+        if self.now_ms >= self._idle_look_ms and self._may_store:
+            self._leave_idle()
+        for owned in self._owned.values() if may_load else ():
+            if owned.is_loading or not (owned.wanted or owned.shelves):
+                continue
+            lines = list(islice(owned.wanted.values(), 2 * self._settings.sweep_rows))
+            wanted = [each for line in lines if (each := self._wanted(owned, line)) is not None]
+            sweep = None if owned.wanted else self._sweep(owned)
+            if wanted or sweep:
+                owned.is_loading = True
+                wanted.sort(key=lambda each: each.number)
+                yield LoadLines(owned.partition, owned.epoch, tuple(wanted), self._settings.sweep_rows, sweep)
+
+    def _wanted(self, owned: OwnedLines, line: ValueLine) -> LineWanted | None:
+        del owned.wanted[line.number]
+        holders = self._holders_behind(line)
+        if line.known_to == ALL or not line.begin_load():
+            return None  # it is examined again when the write or the load is done
+        line.has_searched |= bool(holders)
+        if line.known_to == UNKNOWN:
+            return LineWanted(line.number, 0, min(FIRST_LOAD_TASKS, self._kept(line)), (), line.is_swept)
+        return LineWanted(line.number, line.known_to, self._kept(line), holders)
+
+    def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
+        if self._partitions.is_paused(owned.partition):
+            return None
+        for first, shelf in owned.shelves.items():
+            if not shelf.wants_sweep(self.now_ms):
+                continue
+            most = self._settings.ready_max
+            shelf.crowded = {
+                name
+                for name in shelf.crowded
+                if len(self.ready.get((owned.partition, name, True), ())) >= most
+            }
+            if shelf.crowded:
+                if self.now_ms < self._crowded_sweep_ms:
+                    continue
+                self._crowded_sweep_ms = self.now_ms + CROWDED_SWEEP_MS
+            owned.shelves[first] = owned.shelves.pop(first)  # the shelves take turns
+            return shelf.next_numbers()
+        return None
+
+    def loaded(self, event: LinesLoaded) -> list[DueEntry]:
+        """Returns the tasks that were fetched. The caller must sort them at once, so that they enter their
+        lines."""
+        load, owned = event.load, self._owned.get(event.load.partition)
+        if owned is None or owned.epoch != load.epoch or self.store is None:
+            return []
+        owned.is_loading = False
+        for wanted, end in zip(load.lines, event.ends, strict=True):
+            line = owned.lines[wanted.number]
+            line.loaded(end)
+            self._changed[line] = None
+        found = self.store.take_in_hand(event.found, load.epoch)
+        if load.sweep is not None:
+            self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self.store)
+        return found
+
+    def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[Delayed, ...], store: Delays) -> None:
+        lines = 0
+        for number, same in groupby(rows, lambda row: row.line):
+            lines += 1
+            if (line := owned.lines.get(number)) is None:
+                line = owned.lines[number] = ValueLine(
+                    owned.partition, number, UNKNOWN, self.now_ms, is_swept=True
+                )
+            # A write of the partition's former owner may have reached the store late.
+            for row in store.not_in_hand(same):
+                line.missed(row.offset)
+            self.wake(line)
+        is_cut = len(rows) >= self._settings.sweep_rows and rows[-1].line + 2 <= shelf.last
+        shelf.swept(lines, rows[-1].line + 2 if is_cut else None, self.now_ms, self._settings.sweep_ms)
+        if not lines and shelf.is_empty and owned.is_known:
+            del owned.shelves[shelf.first]
+
+    # --- what people see --------------------------------------------------------------------------------------
+
+    def pieces(self) -> list[TaskSlice]:
+        lines = (line for owned in self._owned.values() for line in owned.lines.values())
+        return [entry.piece for line in lines for entry in line.entries]

@@ -1,0 +1,72 @@
+"""What a node knows of the lines (value_lines.py) that are only in the store, for one partition (pure).
+
+The lines of one handler, or of one order, have neighbouring numbers: a *shelf*. The node keeps a fixed number of
+bits for a shelf, however many values it has. A set bit says that a line may be in the store. So most new tasks need
+not ask the store whether others wait before them.
+
+A *sweep* goes through a shelf by number, and opens each line. That finds the lines of a former owner, lets the
+lines take turns for which there was no room, and clears the bits of lines that are gone.
+"""
+
+from __future__ import annotations
+
+from bitarray import bitarray
+
+from oncekeeper.log.delay_port import SHELF_NUMBERS
+
+BITS = 1 << 20
+ROUND_MS_PER_LINE = 100
+ROUND_MS_MAX = 600_000
+
+
+class ValueShelf:
+    def __init__(self, first: int, is_known: bool, round_ms: int) -> None:
+        """``is_known``: whether the store has none of its lines yet. ``round_ms``: when to sweep in any case."""
+        self.first, self.last = first, first + SHELF_NUMBERS - 1
+        self._bits = self._fresh = bitarray(BITS)
+        self._known_to = self.last + 1 if is_known else first
+        self.cursor: int | None = None
+        """The number with which the sweep goes on; None: there is no sweep."""
+        self.is_due = not is_known
+        """Whether to begin a sweep as soon as possible."""
+        self.round_ms = round_ms
+        self.crowded: set[str] = set()
+        """Handlers that had too many lines in memory. The sweep waits for them."""
+        self._lines = 0
+
+    def note(self, number: int) -> None:
+        """The line is in the store, and no longer in memory."""
+        self._bits[_bit(number)] = self._fresh[_bit(number)] = 1
+
+    def is_noted(self, number: int) -> bool:
+        return bool(self._bits[_bit(number)])
+
+    def may_have(self, number: int) -> bool:
+        return number >= self._known_to or self.is_noted(number)
+
+    def wants_sweep(self, now_ms: int) -> bool:
+        return self.cursor is not None or self.is_due or now_ms >= self.round_ms
+
+    def next_numbers(self) -> tuple[int, int]:
+        """Begins a sweep if there is none. Returns the numbers that it has not gone through."""
+        if self.cursor is None:
+            self.cursor, self.is_due, self._lines = self.first, False, 0
+            self._fresh = bitarray(BITS)
+        return self.cursor, self.last
+
+    def swept(self, lines: int, cursor: int | None, now_ms: int, round_ms_min: int) -> None:
+        """The caller has opened all lines below the number ``cursor``; None: all lines."""
+        self._lines += lines
+        self.cursor = cursor
+        self._known_to = max(self._known_to, self.last + 1 if cursor is None else cursor)
+        if cursor is None:
+            self._bits = self._fresh
+            self.round_ms = now_ms + min(max(round_ms_min, self._lines * ROUND_MS_PER_LINE), ROUND_MS_MAX)
+
+    @property
+    def is_empty(self) -> bool:
+        return self.cursor is None and not self.is_due and not self._bits.any()
+
+
+def _bit(number: int) -> int:
+    return (number >> 1) % BITS

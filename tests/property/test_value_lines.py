@@ -1,0 +1,246 @@
+"""The lines of values in whole clusters of coordinators: their order, their memory, and their way through the
+store, which answers late."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+import pytest
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.delays import answer_of_store
+from oncekeeper.raft.ledger.commands import AllocateIds, Close, PutQueue, Revive
+from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.worker.messages import Ended
+from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+
+ORDERED = ValueRule("account", ordered="account", if_dead="run")
+TIGHT = m.ValueSettings(12, 3, 2, 2, 2, 3, 3_000, 300)
+
+
+class SlowStoreNode(FakeNode):
+    """Performs the effects on the store in a step of their own, and gets the answers in another."""
+
+    def __init__(self, *given):
+        super().__init__(*given)
+        self.late = deque()
+
+    def perform(self, effect):
+        if isinstance(effect, m.Defer | m.MoveDelayed | m.LoadLines | m.LoadDue | m.FetchDue):
+            self.late.append(effect)
+        else:
+            super().perform(effect)
+
+    def store_step(self):
+        self.late.rotate(self.world.random.randrange(len(self.late)))
+        step = self.late.popleft()
+        if isinstance(step, m.StoreAnswer):
+            self.feed(step)
+        else:
+            self.late.append(answer_of_store(self.world.log.delays, step))
+
+    def answer_all(self):
+        while self.alive and (self.late or self.asked):
+            while self.late:
+                self.store_step()
+            super().answer_all()
+
+
+class ValueWorld(World):
+    def __init__(self, seed, rules, nodes=3, **settings):
+        infos = {name: msgspec.structs.replace(handler(name), per=rule.text) for name, rule in rules.items()}
+        super().__init__(seed, infos, **settings)
+        self.value_of = {}
+        self.submitted_after = {}  # how many tasks had started before each was submitted
+        for number in range(nodes):
+            self.start(f"n{number + 1}")
+        while self.ledger.version < NEWEST:
+            self.raise_version()
+
+    def new_node(self, name, incarnation):
+        return SlowStoreNode(self, name, incarnation)
+
+    def put(self, name, values, **options):
+        (answer,) = self.propose((AllocateIds(len(values)),))
+        ids = Ids(((answer.start, len(values)),))
+        bodies = tuple(b'{"account":%d}' % value for value in values)
+        options = {"per": self.handlers[name].per, "submitted_ms": self.wall_ms, **options}
+        self.log.append([TaskBatch(handler=name, ids=ids, bodies=bodies, **options)])
+        self.value_of.update(zip(ids, values, strict=True))
+        self.submitted_after.update(dict.fromkeys(ids, len(self.started)))
+        self.read()
+        return list(ids)
+
+    def shake(self, steps, kills):
+        for _ in range(steps):
+            run_schedule(self, 2, kills)
+            node = self.random.choice(list(self.nodes.values()))
+            if node.alive and node.late:
+                node.store_step()
+
+    def work(self, moments):
+        for _ in range(moments):
+            self.work_for_a_moment()
+
+    def starts_of(self, value):
+        return [task_id for task_id, _ in self.started if self.value_of[task_id] == value]
+
+    def check_end(self):
+        settle_all(self)
+        self.ledger.check_invariants()
+        assert not self.ledger.values.places
+        for task_id in self.value_of:
+            assert self.ledger.describe(task_id).state in ("executed", "dead", "cancelled")
+            assert self.effects[task_id] <= 1
+
+
+def never_fails(monkeypatch, failing=()):
+    def run(node, work, task_id):
+        node.world.effects[task_id] += task_id not in failing
+        return Ended.INVALID if task_id in failing else Ended.DONE
+
+    monkeypatch.setattr(FakeNode, "_run", run)
+
+
+def stormy(seed, rules):
+    world = ValueWorld(seed, rules, values=TIGHT if seed % 4 else m.ValueSettings())
+    draw = world.random
+    if seed % 5 == 0:
+        world.served["n1"] = frozenset({"other"})
+        world.start("n1")
+    for _ in range(12):
+        values = [draw.choice((0, 0, 0, 1, draw.randrange(20))) for _ in range(draw.choice((1, 3, 20)))]
+        world.put(draw.choice(sorted(rules)), values)
+        if draw.random() < 0.2:
+            world.propose((PutQueue("default", draw.random() < 0.5),))
+        world.shake(40, 0.01)
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    return world
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_tasks_of_an_account_start_in_order_whatever_dies(seed):
+    world = stormy(seed, {"app.book": ORDERED, "app.flaky": ORDERED})
+    for value in set(world.value_of.values()):
+        starts = world.starts_of(value)
+        assert starts == sorted(starts)
+        assert set(starts) == {task_id for task_id, its in world.value_of.items() if its == value}
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_all_tasks_under_limits_run_whatever_dies(seed):
+    world = stormy(seed, {"app.flaky": ValueRule("account", 2), "app.call": ValueRule("account", 0, 20, 500)})
+    assert set(world.starts) == set(world.value_of)
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    "rule",
+    [ValueRule("account", 1, unique="waiting"), ValueRule("account", debounce_ms=200, debounce_max_ms=900)],
+)
+def test_a_run_begins_after_each_submit(seed, rule):
+    world = stormy(seed, {"app.sync": rule})
+    assert len(world.starts) < len(world.value_of)
+    for task_id, value in world.value_of.items():
+        later = [
+            each
+            for each, _ in world.started[world.submitted_after[task_id] :]
+            if world.value_of[each] == value
+        ]
+        assert later
+        assert not rule.debounce_ms or max(later) >= task_id
+
+
+def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.call": ValueRule("account", 0, 5, 3_600_000)}, nodes=1)
+    world.put("app.call", [0] * 20_000)
+    small = world.put("app.call", list(range(1, 30)))
+    world.work(20)
+    assert set(small) <= set(world.effects)
+    assert len(world.starts_of(0)) == 5
+    assert sum(piece.count for piece in world.nodes["n1"].coordinator.in_hand()) <= world.values.line_tasks
+    world.work(110)
+    assert list(world.nodes["n1"].coordinator.in_hand()) == []
+    assert world.log.committed() == world.log.ends()
+
+
+def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
+    never_fails(monkeypatch)
+    settings = m.ValueSettings(ready_max=20, placed_max=10, sweep_rows=16)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
+    world.propose((PutQueue("default", True),))
+    world.put("app.book", list(range(1_500)))
+    world.work(30)
+    assert len(world.ledger.values.places) == 4 * 10
+    assert sum(piece.count for piece in world.nodes["n1"].coordinator.in_hand()) <= 4 * (20 + 2 * 16)
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    assert len(world.effects) == 1_500
+
+
+@pytest.mark.parametrize("remedy", [Revive, Close])
+def test_a_dead_letter_holds_back_its_account_for_longer_than_the_ledger_remembers_others(
+    monkeypatch, remedy
+):
+    failing = set()
+    never_fails(monkeypatch, failing)
+    world = ValueWorld(1, {"app.book": ValueRule("account", ordered="account")}, nodes=1)
+    failing.add(1)
+    first, *behind, other = world.put("app.book", [7, 7, 7, 8])
+    world.work(3)
+    state = world.ledger._state
+    state.now_ms += state.settings.closed_retention_ms + 2 * state.FORGET_STEP_MS
+    state.now_ms -= state.now_ms % state.FORGET_STEP_MS + 1
+    world.work(1)
+    world.start("n1")
+    world.work(120)
+    assert (set(world.starts), world.ledger.describe(first).state) == ({first, other}, "dead")
+    failing.clear()
+    world.propose((remedy(Ids(((first, 1),))),))
+    if remedy is Revive:
+        world.log.append([TaskBatch(handler="app.book", ids=Ids(((first, 1),)), bodies=(b'{"account":7}',))])
+    world.work(5)
+    assert world.starts_of(7) == [first] * (2 if remedy is Revive else 1) + behind
+
+
+def test_a_new_owner_finds_the_task_with_the_place_behind_many_that_came_later(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(line_tasks=2, idle_ms=300))
+    world.put("app.book", [7] * 40, due_ms=world.wall_ms + 3_000)
+    node = world.nodes["n1"]
+    *_, last = world.put("app.book", [7] * 4)
+    while len(world.effects) < 3 or last not in world.ledger.values.places:
+        if node.works:
+            node.work_one()
+        elif node.asked:
+            node.answer_one()
+        else:
+            node.store_step()
+    node.asked.clear()  # the claim never reaches the ledger
+    for _ in range(50):
+        while node.late:
+            node.store_step()
+        node.commit()
+        world.pass_time(100)
+    world.start("n1")
+    world.check_end()
+    assert world.starts_of(7)[3] == last
+    assert len(world.effects) == 44
+
+
+def test_tasks_wait_until_the_ledger_has_the_rules(monkeypatch):
+    never_fails(monkeypatch)
+    monkeypatch.setattr("tests.property.test_value_lines.NEWEST", 5)
+    world = ValueWorld(1, {"app.book": ORDERED}, values=TIGHT)
+    ids = world.put("app.book", [7] * 30)
+    world.work(10)
+    assert (world.started, world.log.delays.counts()) == ([], {})
+    world.raise_version()
+    world.check_end()
+    assert world.starts_of(7) == ids
