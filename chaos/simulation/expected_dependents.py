@@ -1,5 +1,6 @@
-"""Checks that a task starts only when all tasks before it (``after``) were executed. Also checks the tasks that a
-handler submits: they must exist once if the handler has returned, and otherwise not at all (invariant 17)."""
+"""Checks that a task starts only when all tasks before it (``after``) were executed, in a flow also all that these
+submitted. Also checks the tasks that a handler submits: they must exist once if the handler has returned, and
+otherwise not at all (invariant 17)."""
 
 from __future__ import annotations
 
@@ -8,6 +9,7 @@ from collections.abc import Mapping
 from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage, TaskLife
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import parents_in
 
 DEPENDENTS = 17
 
@@ -22,6 +24,7 @@ class ExpectedDependents:
         self.revived: set[TaskId] = set()
         self._owners: dict[TaskId, tuple[TaskId, int]] = {}
         """For each task that a handler has submitted: the handler's task, and the fence of that attempt."""
+        self._children: dict[TaskId, list[TaskId]] = {}
         self._returned: set[tuple[TaskId, int]] = set()
         self._exist: set[TaskId] = set()
         self._started: dict[TaskId, int] = {}
@@ -39,6 +42,7 @@ class ExpectedDependents:
 
     def submits(self, owner: TaskId, fence: int, ids: Ids) -> None:
         self._owners.update(dict.fromkeys(ids, (owner, fence)))
+        self._children.setdefault(owner, []).extend(ids)
 
     def returns(self, owner: TaskId, fence: int) -> None:
         self._returned.add((owner, fence))
@@ -67,26 +71,36 @@ class ExpectedDependents:
 
     # --- tasks that wait for others ---------------------------------------------------------------------------
 
+    def _children_before(self, after: Ids) -> list[TaskId]:
+        """Returns the stored tasks of the flows in ``after``, without their parents."""
+        found = [each for parent in parents_in(after) for each in self._children.get(parent, ())]
+        return [each for each in found if each in self._exist]  # simulated children submit nothing
+
     def wrong(self, task_id: TaskId) -> str:
         """Returns what is wrong with a start of this task now, or an empty text."""
         if task_id in self._owners and (wrong := self._wrong_owner(task_id)):
             return wrong
         before, if_fails = self._before.get(task_id, (Ids(), ""))
-        for each in before:
+        children = self._children_before(before)
+        for each in (*before, *children):
             life = self._lives.get(each)
             state = life.state if life is not None else LifeStage.NEW
             # With if_fails="run", the dependent may also start after a failed task, even if a person has retried
             # that task since.
-            may_fail = if_fails == "run" and (state in TERMINAL or each in self.revived)
+            is_revived = each in self.revived or (each in children and self._owners[each][0] in self.revived)
+            may_fail = if_fails == "run" and (state in TERMINAL or is_revived)
             if state is not LifeStage.EXECUTED and not may_fail:
                 return f"{id_text(task_id)} starts, and {id_text(each)} before it is {state.value}"
+        if children:
+            self._reached.add("dependent of a flow starts")
         if before:
             self._reached.add(f"dependent starts: {if_fails or 'wait'}")
         return ""
 
     def failed(self, task_id: TaskId) -> bool:
         """Whether the task will not start by itself, because a task that it waits for has failed or is lost."""
-        lives = [self._lives.get(each) for each in self._before[task_id][0]]
+        after = self._before[task_id][0]
+        lives = [self._lives.get(each) for each in (*after, *self._children_before(after))]
         return any(life is None or life.state in (LifeStage.DEAD, LifeStage.CANCELLED) for life in lives)
 
     def dependents(self) -> list[TaskId]:

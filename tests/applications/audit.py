@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from tests.applications.facts import ENDED, Facts, Run
 from tests.applications.model import Verdict
-from tests.applications.plan import DAY_S, Application, Job
+from tests.applications.plan import DAY_S, Application, Job, jobs_before
 
 ERRORS = {"raised": "ValueError", "doubted": "InDoubt"}
 """By how a run has ended: a word of its error."""
@@ -60,7 +60,7 @@ def audit(
         unwritten = {job.name for job in _of_killed_owners(app, facts)}
         for job in app.jobs():
             queue, states[job.name] = job.queue or "default", []
-            before = [state for other in job.after for state in states[other.name]]
+            before = [state for other in jobs_before(job) for state in states[other.name]]
             strays = open_ids(f"drawn.{job.name}") if job.name in unwritten else {}
             for task_id, n in (dict.fromkeys(strays, 0) | _ids(job, facts)).items():
                 if task_id not in sure and not exists(task_id):

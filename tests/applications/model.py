@@ -169,12 +169,21 @@ class _Model:
 
     def _judge_task(self, task: _Known, since: float) -> Iterator[str]:
         before = [each for job in task.job.after for each in self.known[job.name]]
+        if task.job.with_children:
+            before += [each for parent in before for each in self._below(parent, task.job.if_fails)]
         if task.seen.runs:
             yield from self._judge_start(task, before, since)
             yield from self._judge_runs(task)
             yield from self._judge_results(task)
         yield from self._judge_person(task)
         yield from self._judge_end(task, before, since)
+
+    def _below(self, parent: _Known, if_fails: str) -> Iterator[_Known]:
+        """Yields the other tasks of a task's flow. They count when that task has ended."""
+        if parent.state in ENDED and not parent.revivals if if_fails == "run" else parent.state == "executed":
+            jobs = [job for step in parent.job.steps for job in step.jobs]
+            for child in (each for job in jobs for each in self.known[job.name] if each.state != "undone"):
+                yield from (child, *self._below(child, if_fails))
 
     def _due(self, task: _Known, since: float, now: float = math.inf) -> tuple[float, float]:
         """Returns the earliest time at which the task may be due, and the latest, as people knew it ``now``."""

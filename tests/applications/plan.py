@@ -76,6 +76,7 @@ class Job:
     then: str = ""
     priority: int | None = None
     after: list[Job] = field(default_factory=list)
+    with_children: bool = False  # it waits for the whole flows of these jobs
     if_fails: str = "wait"
     act: str = ""  # what the program does afterwards: see ACTS in source.py
 
@@ -114,6 +115,22 @@ def _jobs(steps: list[Step]) -> Iterator[Job]:
         for job in step.jobs:
             yield job
             yield from _jobs(job.steps)
+
+
+def jobs_before(job: Job) -> list[Job]:
+    below = [each for other in job.after for each in _jobs(other.steps)]
+    return job.after + below * job.with_children
+
+
+def _has_clear_flow(job: Job) -> bool:
+    """Whether runs tell which tasks its flow has. After some doubts, only a run proves that a task was stored."""
+    return all(
+        not (each.after or each.expires_s or each.delay_s == DAY_S)
+        for owner in (job, *_jobs(job.steps))
+        for step in owner.steps
+        if owner.on_doubt == "skip" or step.place == "after"
+        for each in step.jobs
+    )
 
 
 def draw(seed: int, world: World) -> Application:
@@ -234,6 +251,8 @@ class _Drawing:
         job.delay_s = self.one_of({0: 15, 0.3: 2, 2.5: 1, DAY_S: 5 if job.again else 1})
         if known and self.chance(0.55):
             job.after = self.random.sample(known, min(len(known), self.one_of({1: 3, 2: 1})))
+            may_be_flow = any(each.steps for each in job.after) and all(map(_has_clear_flow, job.after))
+            job.with_children = may_be_flow and Random(f"flow {job.name}").random() < 0.7
             job.if_fails = self.one_of({"wait": 2, "cancel": 1, "run": 1})
             if self.world.forgets and self.chance(0.4):
                 job.delay_s = 2 * FORGETS_S

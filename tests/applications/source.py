@@ -198,7 +198,10 @@ def _submit(job: Job, way: str, by: str, has_options: bool = True, is_async: boo
         options += [f"delay={job.delay_s}"] * bool(job.delay_s) + [f'then="{job.then}"'] * bool(job.then)
         options += [f"priority={job.priority}"] * (job.priority is not None)
         if job.after:
-            options.append(f"after=[{', '.join(f'*{each.name[0]}' for each in job.after)}]")
+            after = f"[{', '.join(f'*{each.name[0]}' for each in job.after)}]"
+            options.append(
+                f"after=[h.with_children for h in {after}]" if job.with_children else f"after={after}"
+            )
             options += [f'if_fails="{job.if_fails}"'] * (job.if_fails != "wait")
     task = "await " * is_async + job.name + (f".options({', '.join(options)})" if options else "")
     ending = "_async" * is_async

@@ -42,6 +42,8 @@ FIRST = {
     "catch-up-always": 1,
     "catching-up-is-enough": 3,
     "check-not-asked": 29,
+    "children-ignored": 6,
+    "children-not-listed": 6,
     "claimed-so-started": 1,
     "copied-journals-believed": 14,
     "due-time-ignored": 8,

@@ -34,6 +34,7 @@ from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.due_queue import DueQueue
+from oncekeeper.node.coordinator.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.resumed import ResumedTasks
 from oncekeeper.node.coordinator.slices import JoinedSlice
@@ -261,6 +262,18 @@ PLANTS = (
         "links-ignored",
         "a task does not wait for the tasks before it",
         edit(Intake, "line_up", "if piece.batch.after and", "if False and"),
+        {"dependents": True},
+    ),
+    Plant(
+        "children-ignored",
+        "a task that waits for a flow does not wait for what the parent submitted",
+        edit(FlowWalk, "_take_in", "list(children.listed)", "[]"),
+        {"dependents": True},
+    ),
+    Plant(
+        "children-not-listed",
+        "what a handler submitted is stored without its list",
+        edit(TableLog, "append_once", "self._put_lists(database, lists)", "pass"),
         {"dependents": True},
     ),
     Plant(

@@ -1,4 +1,5 @@
-"""A client whose tasks wait for each other (``after``): chains, groups with a task at their end, and diamonds."""
+"""A client whose tasks wait for each other (``after``): chains, groups with a task at their end, and diamonds.
+Some wait for whole flows."""
 
 from __future__ import annotations
 
@@ -9,6 +10,7 @@ from oncekeeper.chaos.simulation.users.attention import BLOCKED, Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.dedup.ids import Ids, id_text, united
 from oncekeeper.message.envelope import IF_FAILS, TaskBatch
+from oncekeeper.message.flows import with_flows
 from oncekeeper.raft.ledger import commands as c
 
 LOOK_S = 0.2
@@ -22,9 +24,9 @@ class ChainSubmitter:
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self.clients = clients
-        # Its own random numbers, so that it does not change those of the rest of the run.
         # Its own random numbers, so that no other user draws the same ids.
         self.random = Random(f"chains {seed}")
+        self._flow_random = Random(f"flows {seed}")
         self._submitted: list[Ids] = []
 
     async def work(self) -> None:
@@ -47,6 +49,8 @@ class ChainSubmitter:
         else:
             ids = Ids(((answers[0].start, count),))
         if_fails = draw.choice(("", "", *IF_FAILS)) if after else ""
+        if self._flow_random.random() < 0.5:
+            after = with_flows(after, self._flow_random.choice((after, *before)))
         name = draw.choice(self.clients.names)
         batch = TaskBatch(
             queue="default", handler=name, ids=ids, bodies=(b"{}",) * count, after=after, if_fails=if_fails
