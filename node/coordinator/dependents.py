@@ -145,6 +145,10 @@ class Dependents:
         if _could_start(piece):
             return Before(None, None)
         found = self._look(piece)
+        if flow_of(piece.batch) is not None:
+            return (
+                found  # after a restore, the shortcut below would start it before keyed children that are new
+            )
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
         # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks

@@ -34,6 +34,7 @@ from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, QUEUES, WHO, Q
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, submit, wrong_field
 from oncekeeper.node.operations.worker_rights import OTHER_TASK
+from oncekeeper.submits.parent import parent_text
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import why_no_json
@@ -173,7 +174,9 @@ def read_messages(
         if message.attempt != 1:
             raise wrong_field(at, bulk, "attempt", f"must be 1 for a new task, not {message.attempt}")
         if origin.who or not message.submitted_by:
-            message = msgspec.structs.replace(message, submitted_by=origin.name())
+            parent = parent_text(message.submitted_by)  # a flow needs it (node/operations/submit.py)
+            by = f"{parent} on {origin.name()}" if " of cluster " in parent else origin.name()
+            message = msgspec.structs.replace(message, submitted_by=by)
         messages.append(message)
     return messages, bulk
 

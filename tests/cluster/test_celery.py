@@ -441,3 +441,13 @@ def test_tasks_survive_kills_with_the_log_in_postgresql(tmp_path: Path, is_remot
         ) as shop,
     ):
         survives_kills_and_revokes(shop)
+
+
+def test_a_task_can_wait_for_the_flow_of_a_celery_task(shop: Shop):
+    first = shop.app.signature("echo", ["first"]) | shop.app.signature(
+        "held", kwargs={"name": "flow"}, countdown=0.3
+    )
+    parent = shop.client.handle(task_of(shop, first.delay().parent, "executed").id)
+    body = {"args": [], "kwargs": {"name": "flow"}}
+    shop.client.submit("celery.held", body, after=parent.with_children).result(WAIT_S, default=None)
+    assert shop.effects("flow") == ["['first']", "[]"]

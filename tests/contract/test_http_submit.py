@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.dedup.ids import id_text, keyed_id, parse_id
+from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
+from oncekeeper.log.children import children_of
 from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES
-from oncekeeper.raft.ledger.commands import Result
+from oncekeeper.raft.ledger.commands import Cancel, Result
 from tests.support.http_node import Caller, FakeNode, handler, one
 
 TASK = {"handler": "shop.charge", "body": {"order_id": 1}}
@@ -268,3 +269,15 @@ async def test_ids_are_allocated_for_clients_that_write_the_log(node: FakeNode, 
     for bad in ({"count": 0}, {"count": 1 << 40}, {"count": "x"}, {}):
         answer = await call.post("/v1/ids", bad)
         assert (answer.status, answer.body["field"]) == (400, "count")
+
+
+async def test_tasks_of_a_handler_that_has_only_addresses_are_listed_as_its_children(
+    node: FakeNode, call: Caller
+) -> None:
+    known = keyed_id("default", "known")
+    await call.post("/v1/tasks", TASK | {"key": "known"})
+    await node.propose((Cancel(ids_of([known]), "a test"),), 1000)
+    ours = {"submitted_by": f"task 70 of cluster {node.identity.cluster_id} on web1:1 shop"}
+    others = [TASK | {"submitted_by": by} for by in ("task 70 of cluster other on web1:1 shop", "task 70")]
+    await call.post("/v1/tasks", {"tasks": [TASK | ours, TASK | ours | {"key": "known"}, *others]})
+    assert {each for listed in children_of([70], node.log).listed for each in listed.ids} == {1, known}

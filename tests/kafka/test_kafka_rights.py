@@ -11,6 +11,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.kafka.names import parse_url
@@ -101,3 +102,12 @@ def test_a_cluster_that_may_not_delete_says_so_and_works(account: Account, tmp_p
         account.grant(DELETE)
         eventually("it is over", lambda: titles() == [] and not stored(direct, cluster.topic), 90)
         assert cluster.effects_of(ids) == [1] * 20
+
+
+def test_handlers_submit_without_the_right_to_create_the_topic_of_results(
+    account: Account, log: KafkaLog
+) -> None:
+    account.withdraw(("TOPIC", ".", "CREATE"))
+    assert [each.count for each in log.append([child_of(7, TASK)])] == [1]
+    with pytest.raises(LogUnusable, match="no permission"):
+        children_of([7], log)

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
+from oncekeeper.log.children import ChildLog, child_of, children_of, list_id
 from oncekeeper.log.generation import Generation, Progress, generations_of
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
@@ -369,6 +370,22 @@ def test_results_are_kept_apart_from_parked_tasks_and_for_a_time(log: TaskLog) -
     many = [TaskResult(n, "shop.pay", b"%d" % n) for n in range(3, 303)]
     log.keep_results(many)
     assert sorted(log.kept_results(Ids(((3, 999),))), key=lambda each: each.id) == many
+
+
+def test_children_are_listed_with_their_append_and_no_list_replaces_another(log: TaskLog) -> None:
+    assert isinstance(log, ChildLog)
+    key = b"k" * 16
+    later = msgspec.structs.replace(run(20, 1), after=Ids(((10, 3),)))
+    log.append([child_of(1, run(10, 3)), child_of(key, run(30, 1)), run(40, 1)])
+    for _ in range(2):
+        store_together(log, [[child_of(1, later)]])
+    log.keep_lists(log.kept_lists(ids_of([list_id(1)])))
+    found = children_of([1, 2, key], log)
+    assert (sorted(found.listed, key=lambda each: each.ids.runs), found.unlisted) == (
+        [(1, Ids(((10, 3),)), Ids()), (1, later.ids, later.after), (key, Ids(((30, 1),)), Ids())],
+        [],
+    )
+    assert [len(log.kept_lists(ids_of([list_id(1)]), before_ms)) for before_ms in (1, 1 << 60)] == [0, 2]
 
 
 def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:

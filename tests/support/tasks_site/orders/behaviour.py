@@ -9,6 +9,8 @@ from django.tasks import default_task_backend as backend
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.utils import timezone
 
+from oncekeeper.django import app
+
 from . import views
 from .models import Order
 from .signals import told
@@ -52,6 +54,13 @@ class Behaviour:
         child = async_to_sync(views.add.aget_result)(result.return_value)
         self.assertEqual((self.ended(child).return_value, result.task.queue_name), ([3, {}], "mail"))
         self.assertEqual(Order.objects.filter(item="async").count(), 1)
+
+    def test_a_task_can_wait_for_what_another_enqueues_in_a_transaction(self):
+        parent = views.place_later.enqueue("late child")
+        flow = app.client.handle(parent.id).with_children
+        counted = views.count_orders.options(after=flow).submit("late child")
+        self.ended(parent)
+        self.assertEqual(counted.result(60), 1)
 
     def test_a_deferred_task_does_not_start_early(self):
         due = (timezone.now() + timedelta(seconds=1.2)).replace(microsecond=0)

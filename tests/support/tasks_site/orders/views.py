@@ -2,11 +2,15 @@
 
 import os
 import time
+from datetime import timedelta
 from pathlib import Path
 
+from django.db import transaction
 from django.tasks import task
+from django.utils import timezone
 
 from oncekeeper import checks
+from oncekeeper.django import app
 from oncekeeper.django.backend import task_options
 
 from . import signals  # noqa: F401
@@ -26,6 +30,22 @@ def add(a, b=0, *more, **named):
 async def add_later(a, b):
     await Order.objects.acreate(item="async")
     return (await add.aenqueue(a, b)).id
+
+
+@task
+def write_order(item):
+    Order.objects.create(item=item)
+
+
+@task
+def place_later(item):
+    with transaction.atomic():
+        write_order.using(run_after=timezone.now() + timedelta(seconds=0.3)).enqueue(item)
+
+
+@app.task
+def count_orders(item: str) -> int:
+    return Order.objects.filter(item=item).count()
 
 
 @task

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
+from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskResult
 from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.flows import with_flows
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Join, Outcome, PutQueue, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -162,3 +164,17 @@ def test_what_a_suspect_or_a_dead_task_has_submitted_is_kept_until_a_person_deci
     months.log.keep_results([TaskResult(each, "pay", b"[]") for each in all_ids])
     months.pass_days(80)
     assert {each.id for each in months.log.kept_results(all_ids)} == set(needed)
+
+
+def test_a_flow_is_remembered_while_a_task_waits_for_it() -> None:
+    months = Months()
+    world, paid = months.world, months.world.submit_keys("pay", [PAID])
+    world.log.append([child_of(PAID, TaskBatch(handler="pay", ids=ids_of([PICKED]), bodies=(b"{}",)))])
+    slow = TaskBatch(handler="pay", ids=ids_of([b"s" * 16]), bodies=(b"{}",), due_ms=100_000)
+    world.log.append([child_of(PICKED, slow)])
+    (end,) = world.submit("send", 1, after=with_flows(paid, paid), due_ms=60_000)
+    months.pass_days(90)
+    assert world.effects == {PAID: 1, PICKED: 1}
+    months.pass_days(60)
+    assert world.effects == {PAID: 1, PICKED: 1, b"s" * 16: 1, end: 1}
+    assert children_of([PAID, PICKED], world.log).listed == []

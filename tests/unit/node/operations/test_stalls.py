@@ -11,8 +11,12 @@ import msgspec
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, id_text
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.children import child_of, lists_of
+from oncekeeper.log.port import TaskResult
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.delays import RELOAD_MS
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.partitions import Partitions
@@ -25,6 +29,7 @@ from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
+from oncekeeper.submits.owned_records import mark_of
 from tests.support.coordinated import RescheduleCaller, World, handler
 
 STALL_MS = 3_000
@@ -278,3 +283,26 @@ def test_the_first_of_several_causes_is_not_blamed_for_the_tasks_that_wait() -> 
     first, second = entries(Stall("dead", 2, task="5"), dead=2, causes=causes)
     assert first.detail.startswith("pay. Dead letters of this or another cause block at least 2 tasks")
     assert second.detail == "pack"
+
+
+# --- flows ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("cause", ["cancelled", "unknown", "unlisted", "circle"])
+def test_the_task_that_blocks_a_flow_is_named(one: Watched, cause: str) -> None:
+    world = one.world
+    (parent,) = parents = world.submit("pay", 1)
+    (end,) = ends = world.submit("send", 1, after=with_flows(parents, parents))
+    if cause == "unlisted":
+        world.log.keep_results([TaskResult(mark_of(parent, "").id, "pay", b'"0123456789abcdef"')])
+        named = parents
+    else:
+        # In a circle the child has a key that existed, so its list does not say that it waits.
+        options = {"after": ends} if cause == "circle" else {"due_ms": 86_400_000}
+        named = NEVER_SUBMITTED if cause == "unknown" else world.submit("pay", 1, **options)
+        world.log.keep_lists(lists_of([child_of(parent, TaskBatch(handler="pay", ids=named, bodies=()))]))
+    if cause == "cancelled":
+        world.propose((Cancel(named, "a test"),))
+    assert one.after(each_step=world.work_for_a_moment) == [(cause, 1)]
+    assert one.watch.stalls[0].detail == f"Task {end} waits for task {id_text(next(iter(named)))}."
+    assert world.effects == {parent: 1}
