@@ -50,7 +50,7 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     @property
     def at_once(self) -> int:
         """How many tasks of one value may run at the same time; 0: any number."""
-        return 1 if self.ordered else self.concurrency
+        return 1 if self.ordered or self.debounce_ms else self.concurrency
 
     @property
     def problem(self) -> str:
@@ -63,6 +63,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
             return "ordered tasks all run, one at a time: leave out unique, debounce and concurrency"
         if self.unique and self.debounce_ms:
             return "unique keeps the first submit, and debounce the last one: choose one of them"
+        if self.debounce_ms and self.concurrency > 1:
+            return "debounced tasks of one value run one at a time: leave out concurrency"
         if bool(self.starts) != bool(self.window_ms):
             return "a rate needs a number of starts and a time"
         if self.debounce_max_ms < self.debounce_ms:

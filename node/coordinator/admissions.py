@@ -74,15 +74,18 @@ class Admissions:
             return []
         lines.ending = Counter(self._given_up(closings))
         lines.wake_lines([*map(when_admitted, lines.ending)])
-        lines.examine()
         found: dict[tuple[int, str, ValueRule, bool], Admitting] = {}
         left = TASKS_MAX
-        for turns in list(lines.ready):
-            if left <= 0 or len(found) >= COMMANDS_MAX:
+        for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
+            lines.examine()
+            for turns in list(lines.ready):
+                if left <= 0 or len(found) >= COMMANDS_MAX:
+                    break
+                left -= self._take(turns, left, found)
+                if waiting := lines.ready.pop(turns):
+                    lines.ready[turns] = waiting  # at the end, so that the others go first next time
+            if not lines.has_changes:
                 break
-            left -= self._take(turns, left, found)
-            if waiting := lines.ready.pop(turns):
-                lines.ready[turns] = waiting  # at the end, so that the others go first next time
         lines.ending = {}
         return list(found.values())
 

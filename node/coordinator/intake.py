@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.second_copies import to_look_up
 from oncekeeper.node.coordinator.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.commands import Outcome, Span
-from oncekeeper.raft.ledger.value_table import ValuePlace
+from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, ValuePlace
 
 DUE_LOOK_MS = 10_000
 EARLY_LOOK_MS = 50
@@ -289,7 +289,10 @@ class Intake:
     def _line_up_placed(self, piece: TaskSlice, place: ValuePlace) -> None:
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms
-        wait_ms = max(place.due_ms - wall_ms, self._ledger.values.wait_ms(place))
+        if wait_ms := self._ledger.values.wait_ms(place):
+            # Look less often as the wait goes on, and so in the end from the store.
+            wait_ms = max(wait_ms, min((self._ledger.now_ms - place.since_ms) // 10, RATE_LOOK_MS_MAX))
+        wait_ms = place.due_ms - wall_ms if place.due_ms > wall_ms else wait_ms
         if is_far_retry(wait_ms) and self._state.delays is not None:
             self._state.delays.hand_on(piece, wall_ms + wait_ms)
         elif wait_ms > 0:

@@ -121,7 +121,10 @@ class ValueTable:
         rule = place.rule
         if rule.starts and self.starts.of(place.key) + granted >= rule.starts:
             return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
-        is_full = 0 < rule.at_once <= self._values[place.key].running + granted
+        value = self._values[place.key]
+        is_full = 0 < rule.at_once <= value.running + granted
+        if rule.debounce_ms:  # else the retry of an earlier run could undo this one with older arguments
+            is_full |= next(iter(value.places)) != place.id
         return RUNNING_LOOK_MS if is_full else 0
 
     def may_claim(self, ids: Ids) -> list[tuple[int, bool]]:

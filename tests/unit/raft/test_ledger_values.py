@@ -1,0 +1,185 @@
+"""The places that tasks hold for their values: raft/ledger/values.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    Cancel,
+    Claim,
+    Close,
+    Leave,
+    Outcome,
+    Rejected,
+    Result,
+    Revive,
+    Rule,
+    ValuesFreed,
+    Verdict,
+)
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.value_table import UNCLAIMED_MAX, VALUES_SINCE
+from tests.support.ledger_driver import Driver
+
+A, B = b"a" * 16, b"b" * 16
+ORDERED = ValueRule("account", ordered="account")
+DEBOUNCED = ValueRule("doc", debounce_ms=1_000, debounce_max_ms=2_500)
+PLACED, LIMITED, MERGED, GRANTED = Outcome.SETTLED, Outcome.LIMITED, Outcome.MERGED, Outcome.GRANTED
+
+
+class Values(Driver):
+    """After each entry, the ledger is replaced by one from its snapshot."""
+
+    def __init__(self, rule):
+        super().__init__()
+        self.rule = rule
+        self.session = self.join(timeout_ms=600_000)
+        self.raise_version(VALUES_SINCE)
+        self.allocate()
+
+    def apply(self, *commands, **token):
+        effects = super().apply(*commands, **token)
+        restored = Ledger(3)
+        restored.restore(self.ledger.snapshot())
+        assert restored.digest() == self.ledger.digest()
+        self.ledger = restored
+        return effects
+
+    def each(self, command):
+        return [outcome for count, outcome in self.outcomes(command) for _ in range(count)]
+
+    def admit(self, *ids, key=A, at_ms=0):
+        times = (at_ms,) * len(ids) if self.rule.debounce_ms else ()
+        return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times))
+
+    def start(self, *ids):
+        return self.each(Claim(self.session, ids_of(ids), needs_place=True))
+
+    def end(self, task_id, result=Result.DONE):
+        self.settle(self.session, self.ledger.describe(task_id).fence, ids_of([task_id]), result)
+
+    def states(self, *ids):
+        return [self.ledger.describe(each).state for each in ids]
+
+
+def test_a_value_has_as_many_places_as_its_concurrency_and_a_claim_needs_one():
+    it = Values(ValueRule("tenant", concurrency=2))
+    assert it.admit(1, 2, 3) + it.admit(4, key=B) + it.admit(2) == [PLACED, PLACED, LIMITED, PLACED, PLACED]
+    assert it.start(1, 2, 3, 4) == [GRANTED, GRANTED, LIMITED, GRANTED]
+    it.end(1, Result.RETRY)
+    assert ValuesFreed((A,)) in it.events
+    assert it.start(1) + it.admit(3, 1) == [LIMITED, PLACED, LIMITED]
+
+
+def test_one_value_cannot_take_many_places_before_its_tasks_start():
+    it = Values(ValueRule("tenant", concurrency=500))
+    assert it.admit(*range(1, 100)).count(PLACED) == UNCLAIMED_MAX
+    it.start(1)
+    assert ValuesFreed((A,)) in it.events
+    assert it.admit(100, 101) == [PLACED, LIMITED]
+
+
+def test_a_start_counts_for_a_whole_window_unless_it_was_given_back():
+    it = Values(ValueRule("tenant", starts=2, window_ms=3_000))
+    assert it.admit(1, 2, 3) + it.start(1, 2) == [PLACED, PLACED, LIMITED, GRANTED, GRANTED]
+    it.end(1)
+    it.end(2, Result.RELEASED)
+    assert it.admit(3) + it.start(2) == [LIMITED, GRANTED]
+    it.end(2)
+    for _ in range(4):  # the first two steps do not count
+        it.pass_ms(1_000)
+        assert it.admit(3) == [LIMITED]
+    it.pass_ms(1_000)
+    assert it.admit(3, 4, 5) == [PLACED, PLACED, LIMITED]
+    assert it.ledger.values.starts.total == 0
+
+
+def test_an_ordered_task_keeps_its_place_through_retries_doubt_and_death():
+    it = Values(ORDERED)
+    it.admit(1)
+    for result in (Result.RETRY, Result.DEAD):
+        assert it.start(1) == [GRANTED]
+        it.end(1, result)
+        assert it.admit(2) == [LIMITED]
+    it.do(Revive(ids_of([1])))
+    assert it.start(1) == [GRANTED]
+    it.do(Leave(it.session))
+    assert it.admit(2) == [LIMITED]
+    it.do(Rule(ids_of([1]), Verdict.EXECUTED, "check"))
+    assert it.admit(2) == [PLACED]
+
+
+@pytest.mark.parametrize("if_dead", ["wait", "run"])
+def test_the_next_task_goes_on_after_a_dead_letter_that_is_closed_or_may_be_passed(if_dead):
+    it = Values(ValueRule("account", ordered="account", if_dead=if_dead))
+    it.admit(1)
+    it.start(1)
+    it.end(1, Result.DEAD)
+    assert it.admit(2) == [LIMITED if if_dead == "wait" else PLACED]
+    it.do(Close(ids_of([1])))
+    assert it.admit(2) == [PLACED]
+
+
+@pytest.mark.parametrize(("unique", "later"), [("waiting", PLACED), ("unfinished", MERGED)])
+def test_a_task_is_merged_only_into_one_that_is_open(unique, later):
+    it = Values(ValueRule("*", unique=unique))
+    assert it.admit(1, 2, 3) + it.start(2, 1) == [PLACED, MERGED, MERGED, MERGED, GRANTED]
+    assert it.ledger.describe(3).into == 1
+    assert it.admit(4) == [later]
+    it.end(1)
+    assert it.states(1, 2, 3, 4) == ["executed"] * 3 + ["executed" if later is MERGED else "new"]
+
+
+@pytest.mark.parametrize("how", ["dead", "cancelled"])
+def test_merged_tasks_are_cancelled_if_the_one_for_them_fails_and_a_retry_of_one_runs(how):
+    it = Values(ValueRule("*", unique="waiting"))
+    it.admit(1, 2)
+    assert it.each(Cancel(ids_of([2]))) == [MERGED]
+    if how == "dead":
+        it.start(1)
+        it.end(1, Result.DEAD)
+    else:
+        it.do(Cancel(ids_of([1])))
+    assert it.states(1, 2) == [how, "cancelled"]
+    it.do(Revive(ids_of([2])))
+    assert it.admit(3, 2) + it.start(2) == [PLACED, PLACED, GRANTED]
+
+
+def test_the_newest_task_of_a_burst_stands_for_all_until_the_longest_wait():
+    it = Values(DEBOUNCED)
+    for task_id, at_ms, due_ms in ((2, 10_000, 11_000), (3, 10_900, 11_900), (4, 11_800, 12_500)):
+        assert it.admit(task_id, at_ms=at_ms) == [PLACED]
+        assert it.ledger.values.places[task_id].due_ms == due_ms
+    assert it.admit(1, at_ms=99_000) == [MERGED]  # it stands earlier in the log
+    assert [it.ledger.describe(each).into for each in (1, 2, 3)] == [4, 4, 4]
+    assert it.start(3, 4) == [MERGED, GRANTED]
+    it.end(4)
+    assert it.states(1, 2, 3, 4) == ["executed"] * 4
+
+
+def test_a_debounced_task_waits_until_the_run_before_it_has_ended_for_good():
+    it = Values(DEBOUNCED)
+    assert it.admit(1) + it.start(1) + it.admit(2) + it.start(2) == [PLACED, GRANTED, PLACED, LIMITED]
+    it.end(1, Result.RETRY)
+    assert it.start(2, 1) == [LIMITED, GRANTED]
+    it.end(1)
+    assert it.start(2) == [GRANTED]
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        (Admit(ids_of([1, 2]), "h", ORDERED, A, 0, (1, 2)), "an entry for each id"),
+        (Admit(ids_of([1]), "h", DEBOUNCED, A, 0, (1,)), "an entry for each id"),
+        (Admit(ids_of([1]), "h", ValueRule("account"), A, 0, (1,)), "per needs one of"),
+    ],
+)
+def test_a_wrong_request_changes_nothing(command, cause):
+    it = Values(ORDERED)
+    answer = it.do(command)
+    assert isinstance(answer, Rejected)
+    assert cause in answer.reason
+    assert not it.ledger.values.places
