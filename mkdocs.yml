@@ -39,6 +39,7 @@ nav:
       - guides/checks.md
       - guides/workers.md
       - guides/flow.md
+      - guides/per-customer.md
       - guides/delays.md
       - guides/schedules.md
       - guides/together.md

@@ -261,6 +261,7 @@ class Node:
             has_log=lambda: self.fitness.lacks != "log",
             barrier=self._barrier,
             spawn=self._spawn,
+            handlers=lambda: self.runners.handlers,
         )
         self._news = MemberNews(
             parts.ask_peer,

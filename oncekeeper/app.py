@@ -41,6 +41,7 @@ from oncekeeper.message.envelope import TaskBatch, check_key, check_options
 from oncekeeper.message.times import wall_ms
 from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.together import Together
+from oncekeeper.submits.unique import takes_first_id
 from oncekeeper.text import hints
 from oncekeeper.tracing import trace_context
 
@@ -88,7 +89,14 @@ class Submitter(Generic[P, R]):
         body = signature.encode(signature.bind(args, kwargs))
         if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
             return self._put_one(transaction, body)
-        client, options = self._app.client, self._options
+        client = self._app.client
+        if self.handler.per and takes_first_id(self.handler.per, self._options):
+            store = partial(self._store_one, client, body)
+            return client._submit_unique(self.handler.name, body, store, signature)
+        return self._store_one(client, body)
+
+    def _store_one(self, client: Client, body: bytes) -> Handle[R]:
+        options, signature = self._options, self.handler.signature
         if (
             task := client._single(self.handler.name, self._queue, body, options, self.handler.per)
         ) is not None:
@@ -163,7 +171,8 @@ class Submitter(Generic[P, R]):
         if self._app.outbox is not None and self._app.outbox.takes_submits:
             client = None
         is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
-        is_plain = not is_mocked and self._app._follows_dev is None
+        asks_node = self.handler.per and takes_first_id(self.handler.per, self._options)
+        is_plain = not (is_mocked or asks_node) and self._app._follows_dev is None
         if client is not None and is_plain and client._never_waits(self._options):
             # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
             body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
@@ -488,7 +497,7 @@ class App:
         "wait" (the default) or "run". ``unique``: a submit adds no run while a task of its value is "waiting", or
         "unfinished". ``debounce``: only the newest task of a value runs, when none has come for so long, or after
         ``debounce_max`` (by default ten times as long). Without ``per``, all arguments together are the value of
-        ``unique`` and ``debounce``.
+        ``unique`` and ``debounce``. See docs/guides/per-customer.md.
 
         A second ``@app.task(name="old")`` above the first gives the function one more name, with options of its
         own. ``submit`` still uses the original name.

@@ -24,9 +24,11 @@ import msgspec
 
 from oncekeeper.connection.cluster_watch import ClusterWatch
 from oncekeeper.connection.discovery import Cluster, find_cluster, tls_context
+from oncekeeper.connection.known_handlers import KnownHandlers
 from oncekeeper.connection.queries import TaskQueries
 from oncekeeper.context import running_task
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
     ClusterUnreachable,
@@ -70,12 +72,14 @@ from oncekeeper.storing.posting import post_tasks
 from oncekeeper.storing.writer_link import WriterLink
 from oncekeeper.submits import inherited
 from oncekeeper.submits.id_source import IdSource
-from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, checked
+from oncekeeper.submits.options import ONE_KEY, Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.owned import Numbers, Submit, SubmitRoute, SubmitState, batches_of, drop_late
 from oncekeeper.submits.owned_records import mark_of
 from oncekeeper.submits.owned_writes import OwnedWrites
 from oncekeeper.submits.parent import as_child, submitter
 from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_outside
+from oncekeeper.submits.unique import FirstIds, takes_first_id
+from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.hints import NEW_WORKER, not_registered
 from oncekeeper.tracing import trace_context
@@ -85,6 +89,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from oncekeeper.connection.api_client import ApiClient
+    from oncekeeper.conversion.signature import Signature
 
 T = TypeVar("T")
 
@@ -95,7 +100,6 @@ CONNECT_TIMEOUT_S = 1.0
 IDS_TIMEOUT_S = 1.0
 _IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
 _FIRST_WORKER_LOOK_S = 0.2
-_QUEUES_S = 60.0  # the handlers' queues are asked for again after so long, because applications change
 
 # All other methods reach the cluster through these.
 _OF_NEWEST = (
@@ -189,8 +193,8 @@ class Client(TaskQueries, OwnedWrites):
         self._http: ApiClient | None = None
         self._asking: ThreadPoolExecutor | None = None
         self._ids = IdSource(self._allocate)
-        self._queues: dict[str, str] = {}
-        self._queues_until = 0.0
+        self._known = KnownHandlers()
+        self._firsts = FirstIds(self.request)
         self._by = cut(f"{socket.gethostname()}:{os.getpid()} {program()}", SUBMITTED_BY_CHARS_MAX)
 
     def _remote_log(self, has_marks: bool) -> TaskLog:
@@ -265,16 +269,49 @@ class Client(TaskQueries, OwnedWrites):
         """
         chosen = checked(lambda: self, **options)
         text = body if isinstance(body, bytes) else _encode(body)
-        if chosen.queue is not None and not (traceparent or tracestate):
+        if chosen.queue is not None:
             check_options(handler, chosen.queue, chosen.ttr_ms, chosen.key)
-            check_bodies([text])
-            if (task := self._single(handler, chosen.queue, text, chosen, is_traced=False)) is not None:
-                return Handle(
-                    self, next(iter(task.ids)), was_new=Stored(task.ids, self._put((task,))).was_new
-                )
-        keys = () if chosen.key is None else (chosen.key,)
-        stored = self._submit(handler, [text], keys, chosen, traceparent, tracestate)
-        return Handle(self, next(iter(stored.ids)), was_new=stored.was_new)
+        check_bodies([text])
+        queue, per = self._queue_and_rule(handler, chosen)
+
+        def store() -> Handle[Any]:
+            if chosen.queue is not None and not (traceparent or tracestate):
+                task = self._single(handler, queue, text, chosen, per, is_traced=False)
+                if task is not None:
+                    was_new = Stored(task.ids, self._put((task,))).was_new
+                    return Handle(self, next(iter(task.ids)), was_new=was_new)
+            keys = () if chosen.key is None else (chosen.key,)
+            stored = self._submit(handler, queue, per, [text], keys, chosen, traceparent, tracestate)
+            return Handle(self, next(iter(stored.ids)), was_new=stored.was_new)
+
+        return self._submit_unique(handler, text, store) if takes_first_id(per, chosen) else store()
+
+    def _submit_unique(
+        self, handler: str, body: bytes, store: Callable[[], Handle[T]], signature: Signature | None = None
+    ) -> Handle[T]:
+        """Returns the handle of the task that stands for this submit. Calls ``store`` unless there is one."""
+        fork_safety.check()
+        if (first := self._firsts.find(handler, body)) is None:
+            own = store()
+            if (first := self._firsts.find(handler, body, own.task_id)) is None:
+                return own
+        return Handle(self, first, signature, was_new=False)
+
+    def _queue_and_rule(self, handler: str, chosen: Options) -> tuple[str, str]:
+        """For a submit by name. Raises as ``queue_of``, but only if no queue was chosen."""
+        queue = self.queue_of(handler) if chosen.queue is None else chosen.queue
+        if per := self._rule_of(handler):
+            check_queue(parse_rule(per), queue, self._declared_queue(handler))
+        return queue, per
+
+    def _declared_queue(self, handler: str) -> str:
+        return self._known.queues.get(handler, "")
+
+    def _rule_of(self, handler: str) -> str:
+        fork_safety.check()
+        return self._known.rule_of(
+            handler, partial(self.request, "GET", "/v1/handlers", timeout_s=IDS_TIMEOUT_S)
+        )
 
     def submit_many(
         self,
@@ -288,11 +325,14 @@ class Client(TaskQueries, OwnedWrites):
         chosen = checked(lambda: self, **options)
         if chosen.key is not None:
             raise InvalidTask("key", ONE_KEY, handler)
-        return Handles(self, [self._submit(handler, bodies, keys, chosen).ids])
+        queue, per = self._queue_and_rule(handler, chosen)
+        return Handles(self, [self._submit(handler, queue, per, bodies, keys, chosen).ids])
 
     def _submit(
         self,
         handler: str,
+        queue: str,
+        per: str,
         bodies: Iterable[Mapping[str, Any] | bytes],
         keys: Sequence[str],
         chosen: Options,
@@ -302,7 +342,7 @@ class Client(TaskQueries, OwnedWrites):
         return self.store(
             handler,
             [body if isinstance(body, bytes) else _encode(body) for body in bodies],
-            queue=self.queue_of(handler) if chosen.queue is None else chosen.queue,
+            queue=queue,
             ttr_ms=chosen.ttr_ms,
             keys=keys,
             traceparent=traceparent,
@@ -313,6 +353,7 @@ class Client(TaskQueries, OwnedWrites):
             if_fails=chosen.if_fails,
             submit_now=chosen.submit_now,
             priority=chosen.priority,
+            per=per,
         )
 
     def has_key(self, key: str, *, queue: str = "default", since: datetime | None = None) -> bool:
@@ -358,20 +399,19 @@ class Client(TaskQueries, OwnedWrites):
         """
         fork_safety.check()
         check_options(handler, "default", 0, None)
-        if handler not in self._queues or time.monotonic() > self._queues_until:
-            answer = self._handlers()
-            self._queues = {str(each["name"]): str(each["queue"]) for each in answer["handlers"]}
-            self._queues_until = time.monotonic() + _QUEUES_S
-            if answer.get("coordinate_only") and handler not in self._queues:
+        known = self._known
+        if not known.is_fresh(handler):
+            known.learn(answer := self._handlers())
+            if answer.get("coordinate_only") and handler not in known.queues:
                 remedy = f"{NEW_WORKER}, or name its queue."
-                raise InvalidTask("handler", not_registered(handler, self._queues, remedy))
-            if not answer["app"] and handler not in self._queues:
+                raise InvalidTask("handler", not_registered(handler, known.queues, remedy))
+            if not answer["app"] and handler not in known.queues:
                 return "default"  # that node runs no application, so it does not know the handlers
-            if not self._queues:
+            if not known.queues:
                 raise ClusterUnreachable("the workers have not told yet which handlers the application has")
-        if handler not in self._queues:
-            raise InvalidTask("handler", not_registered(handler, self._queues))
-        return self._queues[handler]
+        if handler not in known.queues:
+            raise InvalidTask("handler", not_registered(handler, known.queues))
+        return known.queues[handler]
 
     def _handlers(self) -> dict[str, Any]:
         """Asks a node for the handlers. Waits for a while if the cluster's first remote worker has not come yet."""
@@ -436,6 +476,15 @@ class Client(TaskQueries, OwnedWrites):
         priority = check_priority(priority)
         if not bodies:
             return Stored(Ids(), 0)
+        order = None
+        if (
+            per
+            and len(bodies) > 1
+            and not keys
+            and (ids is None or (not ids.keys and len(ids) == len(bodies)))
+        ):
+            order = ValueOrder(per, handler, bodies)
+            bodies, ids = order.sorted(bodies), None if ids is None else ids_of(order.sorted([*ids]))
         block = block_of(self)
         route = route_outside(self, submit_now) if block is None else block.route
         owned, has_keys = route.owned, bool(keys)
@@ -482,13 +531,15 @@ class Client(TaskQueries, OwnedWrites):
                 if block is not None:  # the block has ended meanwhile
                     route = route_outside(self, submit_now)
                 known = self.put_submits([submit], route, has_keys=has_keys)
-        except BaseException:
+        except BaseException as error:
+            if order is not None and isinstance(error, UnknownSubmit):
+                error.ids = order.as_given(ids)
             if owned is not None:
                 owned.give_back([submit])
             raise
         if owned is not None:
             owned.join_transactions(submit)
-        return Stored(ids, known)
+        return Stored(ids if order is None else order.as_given(ids), known)
 
     def _check_large(self, batches: Sequence[TaskBatch]) -> None:
         """Raises InvalidTask if the tasks are too large for the log. This must be checked now: a handler's tasks

@@ -26,6 +26,7 @@ D = TypeVar("D")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _RAISE: Any = object()
+_RUNS_MAX = 32
 State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
 
 
@@ -47,9 +48,10 @@ class TaskClient(Protocol):
 class Handle(Generic[R_co]):
     """One submitted task. ``id`` is its id as a text, as the command line takes it.
 
-    ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before. None if that is
-    not known: for tasks of ``submit_many``, for tasks that were submitted elsewhere, for keys on a Kafka log,
-    and for a key that was stored again because the shared writer or a node gave no answer.
+    ``was_new``: True if ``submit`` stored a new task, False if its key had been submitted before, or if this is
+    the handle of an earlier ``unique`` task. None if that is not known: for tasks of ``submit_many``, for tasks
+    that were submitted elsewhere, for keys on a Kafka log, and for a key that was stored again because the shared
+    writer or a node gave no answer.
     """
 
     __slots__ = ("_client", "_signature", "task_id", "was_new")
@@ -222,7 +224,7 @@ class Handles(Sequence[Handle[R]]):
     def __init__(self, client: TaskClient, parts: Sequence[Ids], signature: Signature | None = None) -> None:
         self._client = client
         self._signature = signature
-        self.parts = tuple(part for part in parts if len(part))
+        self.parts = tuple(piece for part in parts for piece in _pieces(part) if len(piece))
         self._ends: list[int] = []
         for part in self.parts:
             self._ends.append((self._ends[-1] if self._ends else 0) + len(part))
@@ -276,6 +278,14 @@ class Handles(Sequence[Handle[R]]):
 
     def __repr__(self) -> str:
         return f"<Handles of {len(self)} tasks>"
+
+
+def _pieces(ids: Ids) -> list[Ids]:
+    """Divides many runs, such as those of tasks with ``per``, because ``Ids.part`` goes through all runs."""
+    if len(ids.runs) <= _RUNS_MAX:
+        return [ids]
+    runs = [Ids(ids.runs[at : at + _RUNS_MAX]) for at in range(0, len(ids.runs), _RUNS_MAX)]
+    return [*runs, Ids(keys=ids.keys)]
 
 
 class WithChildren:

@@ -66,6 +66,9 @@ class _WorkerClient(Client):
     def wall_ms(self) -> int:
         return 0
 
+    def _rule_of(self, handler: str) -> str:
+        return ""  # there is no node to ask
+
     def with_log(self, act: Callable[[TaskLog], T]) -> T:
         return act(self._world.log)
 

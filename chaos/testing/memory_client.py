@@ -13,14 +13,18 @@ from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.client import Client
 from oncekeeper.connection.discovery import Cluster
 from oncekeeper.dedup.ids import Ids, TaskId, id_text
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, TaskCancelled, TaskFailed
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch, time_text
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.operations.first_tasks import open_task
 from oncekeeper.node.operations.lookup import finished_attempt
 from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
 from oncekeeper.submits.id_source import IdSource
+from oncekeeper.submits.unique import FirstIds
 
 T = TypeVar("T")
 
@@ -32,6 +36,28 @@ class _Ids(IdSource):
         return Ids((self._fetch(count),))
 
 
+class _FirstIds(FirstIds):
+    """The nodes do nothing until the test lets them run. So this cannot wait until they have merged a task, and
+    remembers the task that will get the place instead."""
+
+    def __init__(self, world: MemoryWorld) -> None:
+        self._world = world
+        self._stored: dict[bytes, TaskId] = {}  # by value
+
+    def find(self, handler: str, body: bytes, own: TaskId | None = None) -> TaskId | None:
+        info, ledger = self._world.infos.get(handler), self._world.ledger
+        if info is None or (rule := parse_rule(info.per)) is None or not rule.unique:
+            return None
+        (value,) = value_keys(rule, handler, [body])
+        if own is not None:
+            self._stored[value] = own
+            return None
+        if (first := open_task(ledger, info, body)) is not None:
+            return first
+        first = self._stored.get(value)
+        return first if first is not None and ledger.describe(first).state == "new" else None
+
+
 class InMemoryClient(Client):
     def __init__(self, world: MemoryWorld, run_until_settled: Callable[[TaskId, float | None], None]) -> None:
         self._world = world
@@ -41,6 +67,7 @@ class InMemoryClient(Client):
     def _start(self) -> None:
         super()._start()
         self._ids = _Ids(self._allocate)
+        self._firsts = _FirstIds(self._world)
         self._by = "a test"
 
     def _allocate(self, count: int) -> tuple[int, int]:
@@ -69,6 +96,13 @@ class InMemoryClient(Client):
             names = ", ".join(sorted(self._world.infos)) or "none"
             raise InvalidTask("handler", f"{handler!r} is not registered; this cluster has: {names}")
         return info.queue
+
+    def _declared_queue(self, handler: str) -> str:
+        return self.queue_of(handler)
+
+    def _rule_of(self, handler: str) -> str:
+        info = self._world.infos.get(handler)
+        return "" if info is None else info.per
 
     def task(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)

@@ -61,6 +61,7 @@ class MemoryScheduleFirer:
             append=self._append,
             spawn=at_once,
             notes=self.trouble,
+            handlers=lambda: world.infos,
         )
 
     def declare(self) -> None:

@@ -119,6 +119,7 @@ def notices(
         keys=keys,
         submitted_ms=wall_ms,
         submitted_by="the cluster",
+        per=info.per,
     )
     return (batch,)
 

@@ -68,6 +68,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/ids", "ids", submit.post_ids, "submit worker", (503,)),
     Route("POST", "/v1/tasks", "submit", submit.post_tasks, "submit worker", (409, 413, 503, 504),
           accepts=(WireMessage, submit.TasksBody)),
+    Route("POST", "/v1/tasks/first", "first", submit.post_first, "submit worker", (), (), BODY_BYTES_MAX),
     Route("GET", "/v1/tasks", "list", search.get_tasks, "view"),
     Route("GET", "/v1/tasks/{id}", "task", tasks.get_task, "view submit worker", (404,)),
     Route("GET", "/v1/tasks/{id}/why", "why", tasks.get_why, "view", (404,)),

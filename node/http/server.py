@@ -44,11 +44,12 @@ from oncekeeper.node.http.requests import (
     reply,
 )
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.node.http.submit import ROUNDS
+from oncekeeper.node.http.submit import FIRSTS, ROUNDS
 from oncekeeper.node.http.submit_rounds import SubmitRounds
 from oncekeeper.node.http.worker_log import WORKER_LOG
 from oncekeeper.node.http.workers import SOCKETS
 from oncekeeper.node.operations.access import ADMIN, holder_of
+from oncekeeper.node.operations.first_tasks import FirstTasks
 from oncekeeper.node.operations.related_tasks import RelatedTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
@@ -116,6 +117,7 @@ class HttpServer:
         app[REFUSED] = self._tls.http_refused if self._tls else Counter()
         app[BLOCKS] = IdBlocks()
         app[ROUNDS] = SubmitRounds()
+        app[FIRSTS] = FirstTasks(self._node)
         app[RELATED] = RelatedTasks()
         app[WORKER_LOG] = LogForWorkers(self._node)
         for route in ROUTES:

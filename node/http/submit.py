@@ -6,7 +6,7 @@ import asyncio
 import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import count, islice
 from typing import Annotated, NamedTuple
@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import KeyedLog
 from oncekeeper.message.envelope import (
@@ -32,7 +33,8 @@ from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, QUEUES, WHO, Query, id_texts, read_bytes
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
-from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, submit, wrong_field
+from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
+from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, check_messages, submit, wrong_field
 from oncekeeper.node.operations.worker_rights import OTHER_TASK
 from oncekeeper.submits.parent import parent_text
 from oncekeeper.submits.together import NOT_TOGETHER
@@ -40,6 +42,7 @@ from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import why_no_json
 
 ROUNDS: web.AppKey[SubmitRounds] = web.AppKey("rounds")
+FIRSTS: web.AppKey[FirstTasks] = web.AppKey("firsts")
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft
 PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
@@ -117,6 +120,8 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     `past` counts tasks whose `due` is past, and which run now. After 503 nothing was stored. After 504 (`unknown:
     true`), send the same tasks again with the `ids` of the answer. 409: a `key` was submitted before, with another
     handler or body.
+
+    A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
     if query.together and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
@@ -125,12 +130,72 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     )
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
     work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
+    store = partial(request.app[ROUNDS].run, work) if len(raw) <= SMALL_BYTES else work
     try:
-        return await (request.app[ROUNDS].run(work) if len(raw) <= SMALL_BYTES else work())
+        if (message := _single_unique(node, raw, request.content_type, origin)) is not None:
+            return await _submit_unique(node, request.app[FIRSTS], message, store)
+        return await store()
     except ApiError as error:
         if request[QUEUES] and (error.status, error.field) == (409, "key"):
             raise ApiError(409, OTHER_TASK, "key") from error
         raise
+
+
+def _single_unique(node: NodeApi, raw: bytes, content_type: str, origin: Origin) -> Message | None:
+    """Returns the only task of a request, if it may get the id of another task. Raises as ``read_messages``."""
+    handlers = node.handlers
+    if len(raw) > PARSED_HERE_BYTES or not any(each.per and is_unique(each) for each in handlers.values()):
+        return None
+    queues = {name: info.queue for name, info in handlers.items()}
+    (message, *others), _ = read_messages(raw, content_type, origin, queues)
+    is_child = bool(parent_text(message.submitted_by))  # its parent's flow must list it
+    if others or is_child or message.id is not None or message.due_ms or message.after:
+        return None
+    return message if is_unique(handlers.get(message.handler)) else None
+
+
+async def _submit_unique(
+    node: NodeApi, firsts: FirstTasks, message: Message, store: Callable[[], Awaitable[SubmitAnswer]]
+) -> SubmitAnswer:
+    """Waits outside of the rounds, because the next round begins only when all requests of this one have ended."""
+    info = node.handlers[message.handler]
+    if (first := await firsts.before_storing(info, message.body)) is not None:
+        await check_messages(node, [message])
+    else:
+        own = await store()
+        if (first := await firsts.after_storing(info, parse_id(own.ids[0]))) is None:
+            return own
+    return SubmitAnswer([id_text(first)], 1)
+
+
+class FirstBody(msgspec.Struct, forbid_unknown_fields=True):
+    handler: str
+    body: Annotated[msgspec.Raw, Meta(extra_json_schema={"type": "object"})]
+    id: str | None = None
+
+
+class FirstAnswer(msgspec.Struct):
+    id: str | None
+
+
+async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> FirstAnswer:
+    """The task that stands for a unique one
+
+    For clients that choose ids themselves. Ask before you submit: if the answer has an `id`, that task stands for
+    yours, and you need not submit it. Otherwise submit it, and ask again with its `id`. The node then waits up to
+    two seconds, and answers with the task into which yours was merged, if any.
+    """
+    try:
+        own = None if body.id is None else parse_id(body.id)
+    except ValueError as error:
+        raise ApiError(400, f"id: {error}", "id") from None
+    if not is_unique(node.handlers.get(body.handler)):
+        return FirstAnswer(None)
+    firsts, info = request.app[FIRSTS], node.handlers[body.handler]
+    first = await (
+        firsts.before_storing(info, bytes(body.body)) if own is None else firsts.after_storing(info, own)
+    )
+    return FirstAnswer(None if first is None else id_text(first))
 
 
 async def submit_body(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica
+from oncekeeper.worker.messages import HandlerInfo
 
 ADVANCE_MS = 500
 
@@ -55,6 +56,7 @@ class LeaderJobs:
         has_log: Callable[[], bool],
         barrier: Callable[[], Awaitable[bool]],
         spawn: Callable[[Coroutine[Any, Any, Any]], None],
+        handlers: Callable[[], Mapping[str, HandlerInfo]],
     ) -> None:
         config, log, clock = parts.config, parts.log, parts.clock
         self._parts = parts
@@ -87,6 +89,7 @@ class LeaderJobs:
             barrier=barrier,
             propose=self._propose,
             append=self._append_fired,
+            handlers=handlers,
             spawn=spawn,
             notes=notes,
             reached=crash.reached,

@@ -36,6 +36,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from attrs import define, field
+from msgspec.structs import replace
 
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
@@ -206,6 +207,7 @@ class ScheduleFirer:
     _spawn: Callable[[Coroutine[Any, Any, None]], object]
     _notes: dict[str, str]
     _reached: Callable[[str], None] = lambda step: None
+    _handlers: Callable[[], Mapping[str, HandlerInfo]] = dict
 
     _running = False
     _woken: asyncio.Event = field(factory=asyncio.Event, init=False)
@@ -224,6 +226,10 @@ class ScheduleFirer:
         if not self._running and self._is_leader() and self._has_work:
             self._running = True
             self._spawn(self._lead())
+
+    def _marked(self, task: TaskBatch) -> TaskBatch:
+        info = self._handlers().get(task.handler)
+        return task if info is None else replace(task, per=info.per)
 
     def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
         """Puts the application's schedules into the ledger. Each node does this when it starts, so the code that
@@ -339,7 +345,7 @@ class ScheduleFirer:
             firings = [firing for firing in firings if firing.timetable.queue == queue]
             now_ms = self._wall_ms()
             try:
-                await self._append([firing_task(firing, now_ms) for firing in firings])
+                await self._append([self._marked(firing_task(firing, now_ms)) for firing in firings])
             except (Unsent, UnknownAppend, LogUnusable) as error:
                 waits.add(queue)
                 self._failed(queue, error)

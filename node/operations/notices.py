@@ -77,6 +77,7 @@ def _store(
                 submitted_by="the cluster",
                 after=ids_of([task_id]),
                 if_fails="run",
+                per=info.per,
             )
         )
     if notices:

@@ -13,7 +13,7 @@ import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgspec
@@ -23,13 +23,14 @@ from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import ChildLog, lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
-from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of
+from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child
+from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.hints import IS_NEW, not_registered
 
 BLOCK_IDS = 4096
@@ -101,8 +102,10 @@ async def submit(
     await _check_ids(node, messages, bulk)
     _check_order(messages, bulk)
     await _check_after(node, messages, bulk)
-    with_ids = await _with_ids(node, blocks, messages)
-    ids = [message.id for message in with_ids if message.id is not None]
+    positions = _by_values(messages)
+    with_ids = await _with_ids(node, blocks, [messages[at] for at in positions])
+    by_position = dict(zip(positions, with_ids, strict=True))
+    ids = [task_id for at in range(len(messages)) if (task_id := by_position[at].id) is not None]
     try:
         in_log = await _in_log(node, with_ids)
     except KeyConflict as error:
@@ -266,6 +269,20 @@ def _missing(log: TaskLog, ids: list[TaskId]) -> TaskId | None:
 # --- ids, and the append --------------------------------------------------------------------------------------
 
 
+def _by_values(messages: Sequence[Message]) -> list[int]:
+    """Returns the positions of the messages, in the order in which they get ids and are stored."""
+    if not any(message.per for message in messages):
+        return list(range(len(messages)))
+    positions: list[int] = []
+    for _, group in groupby(messages, lambda message: (message.id, header_of(message))):
+        alike = list(group)
+        ats: Sequence[int] = range(len(positions), len(positions) + len(alike))
+        if alike[0].per and alike[0].id is None:
+            ats = ValueOrder(alike[0].per, alike[0].handler, [each.body for each in alike]).sorted(ats)
+        positions += ats
+    return positions
+
+
 async def _with_ids(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message]) -> list[Message]:
     """Fills in missing ids and submit times. The new ids are consecutive, so that they are stored as runs."""
     missing = sum(message.id is None for message in messages)
@@ -296,7 +313,7 @@ def _without_known(
 ) -> tuple[list[Message], int]:
     """Leaves out tasks that came twice in this call, and those that the ledger has decided.
 
-    Returns the other tasks, and how many of all tasks were known before.
+    Returns the other tasks in their order, and how many of all tasks were known before.
     """
     ids: list[TaskId] = []
     first: dict[TaskId, Message] = {}
@@ -307,7 +324,7 @@ def _without_known(
     known = len(messages) - len(ids)
     batch = ids_of(ids)
     ordered = list(batch)
-    new: list[Message] = []
+    new: set[TaskId] = set()
     at = 0
     for span in node.ledger.classify(batch):
         if span.outcome is not Outcome.NEW:
@@ -315,9 +332,9 @@ def _without_known(
         elif in_log:
             known += sum(task_id in in_log for task_id in ordered[at : at + span.count])
         if span.outcome not in _DECIDED:
-            new += [first[task_id] for task_id in ordered[at : at + span.count]]
+            new.update(ordered[at : at + span.count])
         at += span.count
-    return new, known
+    return [message for task_id, message in first.items() if task_id in new], known
 
 
 async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[TaskId]) -> int:

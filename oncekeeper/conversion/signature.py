@@ -337,7 +337,7 @@ class Signature:
             remedy = ". Declare the type" if "no type hint" in rule else ""
             if remedy and self._field(name) in self._could_be_tagged and not are_equal(tag(value), value):
                 remedy += ", or the task with keep_types=True"
-            warnings.warn(f"{self._name}: {name}: {rule}{remedy}", stacklevel=_users_level())
+            warnings.warn(f"{self._name}: {name}: {rule}{remedy}", stacklevel=users_level())
             self._warned.add(self._field(name))
 
     def _refusal(self, field: str, rule: str, where: str) -> InvalidTask:
@@ -436,7 +436,7 @@ class Signature:
         return self.returns.decode(result)
 
 
-def _users_level() -> int:
+def users_level() -> int:
     """Returns the ``stacklevel`` at which the caller's warning names the line that submits."""
     frame, level, ours = sys._getframe(1), 1, os.path.dirname(os.path.dirname(__file__)) + os.sep
     while frame.f_back is not None and frame.f_code.co_filename.startswith(ours):

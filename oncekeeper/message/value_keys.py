@@ -48,7 +48,12 @@ def value_keys(rule: ValueRule, handler: str, bodies: Iterable[bytes]) -> list[b
 
 
 def partition_of_value(key: bytes, partitions: int) -> int:
-    return int.from_bytes(key[8:], "big") % partitions
+    return int.from_bytes(sort_key(key), "big") * partitions >> 64
+
+
+def sort_key(key: bytes) -> bytes:
+    """Sorted by this, the values of each partition stand together, however many partitions there are."""
+    return key[8:]
 
 
 def default_digest(value: object) -> str:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.sql.database import UserDatabase
 from oncekeeper.sql.late_client import LateClient
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
@@ -107,37 +108,17 @@ class DatabaseOutbox:
             if all(batch.keys for batch in each.batches) or each.note is None
         ]
         batches = submitted_at(batches_of(submitted), ours.wall_ms())
-        rows = [
-            row
-            for each in batches
-            if not each.keys
-            for row in rows_of_group(self._app, ours.cluster_id, each)
-        ]
-        rows += [
-            self.row(
-                (
-                    self._app,
-                    batch.handler,
-                    batch.queue,
-                    batch.keys[at],
-                    body.decode(),
-                    batch.ttr_ms,
-                    batch.due_ms,
-                    batch.then,
-                    batch.traceparent,
-                ),
-                batch.after,
-                batch.if_fails,
-                ours.wall_ms(),
-                batch.tracestate,
-                batch.priority,
-                parent_text(batch.submitted_by),
-            )
-            for batch in batches
-            if batch.keys
-            for at, body in enumerate(batch.bodies)
-        ]
-        return submitted, rows
+        return submitted, [row for batch in batches for row in self._rows_of(ours, batch)]
+
+    def _rows_of(self, ours: Client, batch: TaskBatch) -> Iterator[dict[str, Any]]:
+        if not batch.keys:
+            yield from rows_of_group(self._app, ours.cluster_id, batch)
+            return
+        names, shared = (self._app, batch.handler, batch.queue), (batch.ttr_ms, batch.due_ms, batch.then)
+        further = batch.after, batch.if_fails, ours.wall_ms(), batch.tracestate, batch.priority
+        for key, body in zip(batch.keys, batch.bodies, strict=True):
+            entry = (*names, key, body.decode(), *shared, batch.traceparent)
+            yield self.row(entry, *further, parent_text(batch.submitted_by))
 
     def store(self, client: Client, rows: Sequence[Mapping[str, Any]]) -> None:
         """Stores the tasks of rows that are in no table. Raises InvalidTask for the first that is refused."""

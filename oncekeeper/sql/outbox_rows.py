@@ -8,11 +8,13 @@ without affecting the others.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.envelope import (
     THENS,
@@ -26,6 +28,7 @@ from oncekeeper.message.envelope import (
     explain,
 )
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.submits.owned import Submit, SubmitRoute
 from oncekeeper.submits.parent import as_child, moving_rows
 from oncekeeper.text.cutting import quoted
@@ -162,26 +165,56 @@ class _Task(msgspec.Struct):
     body: bytes
 
 
+def needs_order(handler: Handler) -> bool:
+    """Whether it matters which of two tasks of a value is first in the log. Debounce keeps the later one."""
+    rule = handler.declared_rule
+    return rule is not None and bool(rule.ordered or rule.debounce_ms)
+
+
+class _Writes:
+    """Gathers tasks into few calls of ``Client.store``, so that the tasks of each value keep their order."""
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[_Shared, list[_Task]]] = []
+        self._by_options: dict[_Shared, int] = {}  # the last call with these options
+        self._by_value: dict[bytes, int] = {}  # the last call with a task of this value
+
+    def add(self, shared: _Shared, task: _Task, handler: Handler | None) -> None:
+        rule = parse_rule(handler.per) if handler is not None and needs_order(handler) else None
+        value = None if rule is None else value_keys(rule, shared.handler, [task.body])[0]
+        at = self._by_options.get(shared)
+        if at is None or (value is not None and at < self._by_value.get(value, 0)):
+            at = self._by_options[shared] = len(self.calls)
+            self.calls.append((shared, []))
+        self.calls[at][1].append(task)
+        if value is not None:
+            self._by_value[value] = at
+
+
 def store_rows(client: Client, rows: Iterable[StoredRow], handlers: Mapping[str, Handler]) -> dict[int, str]:
-    """Stores the tasks of these rows. Of several rows with the same key, the one with the lowest number counts.
-    Returns the reason for each row that the cluster does not take, by its number."""
+    """Stores the tasks of these rows, those of one value in the order of their numbers. Of several rows with the
+    same key, the one with the lowest number counts. Returns the reason for each row that the cluster does not take,
+    by its number."""
     refused: dict[int, str] = {}
-    firsts: dict[_Shared, list[_Task]] = {}
-    repeats: dict[_Shared, list[_Task]] = {}  # they are stored only to find out whether they conflict
     seen: set[tuple[str, str]] = set()
-    for row in sorted(rows, key=lambda row: row.number):
-        try:
-            if row.app.endswith(GROUP):
-                _store_group(client, row)
+    for is_group, some in groupby(
+        sorted(rows, key=lambda row: row.number), lambda row: row.app.endswith(GROUP)
+    ):
+        firsts, repeats = _Writes(), _Writes()  # repeats are stored only to find out whether they conflict
+        for row in some:
+            try:
+                if is_group:
+                    _store_group(client, row)
+                    continue
+                shared, task = _task_of(row)
+            except (InvalidTask, KeyConflict) as error:
+                refused[row.number] = str(error)
                 continue
-            shared, task = _task_of(row)
-        except (InvalidTask, KeyConflict) as error:
-            refused[row.number] = str(error)
-            continue
-        (repeats if (shared.queue, task.key) in seen else firsts).setdefault(shared, []).append(task)
-        seen.add((shared.queue, task.key))
-    for shared, tasks in (*firsts.items(), *repeats.items()):
-        refused.update(_store(client, shared, tasks, handlers.get(shared.handler)))
+            is_repeat = (shared.queue, task.key) in seen
+            (repeats if is_repeat else firsts).add(shared, task, handlers.get(shared.handler))
+            seen.add((shared.queue, task.key))
+        for shared, tasks in (*firsts.calls, *repeats.calls):
+            refused.update(_store(client, shared, tasks, handlers.get(shared.handler)))
     return refused
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from oncekeeper.host.systems import try_lock, unlock
 from oncekeeper.sql.database import Execute, UserDatabase
 from oncekeeper.sql.outbox_look import LOOKED_AT, OutboxRows, first_line
-from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, FLOW, GROUP, StoredRow, store_rows
+from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, FLOW, GROUP, StoredRow, needs_order, store_rows
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client
@@ -47,6 +47,9 @@ _TAKE = f"""
           ORDER BY number LIMIT {ROWS} FOR UPDATE SKIP LOCKED) AS free) AS summed
       WHERE before < {BODIES_BYTES})
     RETURNING {_ALL}"""
+_ONLY_MOVER = f"""
+    SELECT pg_try_advisory_xact_lock(
+      CAST(CAST(CAST('{TABLE}' AS regclass) AS oid) AS integer), CAST(:app AS integer))"""
 _EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND task_key = ANY(:keys)"
 _PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
 _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
@@ -81,14 +84,22 @@ class OutboxTable:
             return self._move_without_lock(client)
         with self.database.transaction() as execute:
             execute(f"SET LOCAL idle_in_transaction_session_timeout = {SILENT_S * 1000:.0f}")
+            # A second worker would skip the rows that the first has locked, and could store later ones before them.
+            # The lock ends with the transaction, so after a crash the next worker begins with the same rows.
+            is_alone = any(map(needs_order, self._handlers.values()))
+            if is_alone and not execute(_ONLY_MOVER, {"app": zlib.crc32(self._app.encode()) >> 1})[0][0]:
+                return 0
             rows = [StoredRow(*row) for row in execute(_TAKE, self._wanted)]
             if rows:
-                # Another node may be moving an earlier row with one of these keys. That row decides the task's
-                # options, so store it first, too.
-                bounds = {"last": max(row.number for row in rows), "keys": [row.task_key for row in rows]}
-                earlier = [StoredRow(*row) for row in execute(_EARLIER, self._wanted | bounds)]
+                earlier = [] if is_alone else self._earlier(execute, rows)
                 _keep(execute, rows, store_rows(client, (*earlier, *rows), self._handlers))
         return len(rows)
+
+    def _earlier(self, execute: Execute, rows: Sequence[StoredRow]) -> list[StoredRow]:
+        """Another node may be moving an earlier row with the key of one of these. That row decides the task's
+        options, so it must be stored first."""
+        bounds = {"last": max(row.number for row in rows), "keys": [row.task_key for row in rows]}
+        return [StoredRow(*row) for row in execute(_EARLIER, self._wanted | bounds)]
 
     def _move_without_lock(self, client: Client) -> int:
         """Moves rows without holding SQLite's only write lock while the tasks are stored, because the application

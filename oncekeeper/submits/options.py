@@ -9,6 +9,7 @@ from typing import Literal, TypedDict
 
 import msgspec
 
+from oncekeeper.conversion.signature import users_level
 from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
@@ -52,7 +53,7 @@ class Options(msgspec.Struct, frozen=True):
     def when(self, now_ms: int) -> int:
         """Returns when a task that is submitted at ``now_ms`` is due, in milliseconds of the epoch; 0: at once."""
         if self.due_ms and self.due_ms <= now_ms:
-            warnings.warn("due lies in the past: the task runs now", stacklevel=4)
+            warnings.warn("due lies in the past: the task runs now", stacklevel=users_level())
         return self.due_ms if self.delay_ms is None else now_ms + self.delay_ms
 
 

@@ -340,7 +340,9 @@ def test_a_conflict_after_some_were_stored_says_so(
 
     monkeypatch.setattr("oncekeeper.storing.posting.POST_TASKS", 1)
     route, _ = answering(
-        (200, {"ids": ["1"]}), (409, {"error": "key '2': nothing was stored", "field": "key"})
+        (200, {"handlers": []}),
+        (200, {"ids": ["1"]}),
+        (409, {"error": "key '2': nothing was stored", "field": "key"}),
     )
     with pytest.raises(KeyConflict, match=r"^1 of 2 tasks were stored, and then: key '2'"):
         Client(start(route).url).submit_many("shop.charge", [{}, {}], keys=["1", "2"], queue="mail")

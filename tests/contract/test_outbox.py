@@ -793,3 +793,52 @@ def test_a_driver_that_commits_each_statement_is_refused_unless_a_transaction_ha
     client = Stored()
     assert charge.app.outbox.move(client) == 1  # type: ignore[union-attr, arg-type]
     assert client.bodies == [b'{"text":"b"}']
+
+
+# --- the order of each value ----------------------------------------------------------------------------------
+
+
+def accounts(place: str) -> tuple[Any, Any]:
+    app = App(f"accounts{uuid.uuid4().hex}", outbox=place)
+
+    @app.task(per="account", ordered=True)
+    def deposit(account: int, number: int) -> None: ...
+
+    @app.task(per="account", ordered=True)
+    def withdraw(account: int, number: int) -> None: ...
+
+    assert app.outbox is not None
+    app.outbox.create()
+    return deposit, withdraw
+
+
+def test_rows_of_one_value_keep_their_order_and_others_share_their_writes(tmp_path: Path) -> None:
+    deposit, withdraw = accounts(f"sqlite:///{tmp_path}/shop.db")
+    calls = [(deposit, 1), (withdraw, 1), (deposit, 2), (deposit, 1), (withdraw, 3), (withdraw, 2)]
+    with deposit.app.outbox.engine.begin() as connection:
+        for number, (task, account) in enumerate(calls):
+            task.submit_in(connection, account, number)
+    deposit.app.outbox.move(client := Stored())
+    assert [int(body[-2:-1]) for body in client.bodies] == [0, 2, 1, 4, 5, 3]
+    assert [options["per"] for options in client.options] == [deposit.handler.per] * 3
+
+
+def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(postgres: str) -> None:
+    deposit, _ = accounts(f"postgresql+psycopg://{postgres}")
+    moves, second = deposit.app.outbox, Stored()
+
+    def commit(number: int) -> None:
+        with moves.engine.begin() as connection:
+            deposit.submit_in(connection, 1, number)
+
+    def be_overtaken_and_fail() -> None:
+        commit(2)
+        assert moves.move(second) == 0
+        raise OSError("no route")
+
+    commit(1)
+    with pytest.raises(OSError, match="no route"):
+        moves.move(Stored(be_overtaken_and_fail))
+    assert moves.move(second) == 2
+    assert second.bodies == [b'{"account":1,"number":%d}' % number for number in (1, 2)]
+    moves.engine.dispose()

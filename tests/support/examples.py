@@ -33,6 +33,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "guides/flow.md": {GUIDES: 1, COMMANDS: 1},
     "guides/handlers.md": {GUIDES: 3},
     "guides/other-languages.md": {COMPARED: 3},
+    "guides/per-customer.md": {GUIDES: 1},
     "guides/schedules.md": {GUIDES: 1, COMMANDS: 1},
     "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 4},
     "guides/together.md": {GUIDES: 6, COMMANDS: 1},

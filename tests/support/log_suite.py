@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import ChildLog, child_of, children_of, list_id
 from oncekeeper.log.generation import Generation, Progress, generations_of
 from oncekeeper.log.group_commit import store_together
@@ -30,6 +31,7 @@ from oncekeeper.log.port import (
 )
 from oncekeeper.log.sifting import has_needles, sift
 from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.value_keys import partition_of_value, value_keys
 
 NOW_MS = 1_800_000_000_000
 
@@ -117,6 +119,26 @@ def test_a_new_log_has_its_partitions_and_no_task(log: TaskLog) -> None:
         dict.fromkeys(range(4), 0),
         dict.fromkeys(range(4), 0),
     )
+
+
+def test_marked_tasks_of_one_value_stand_in_its_partition_in_their_order(log: TaskLog) -> None:
+    rule = ValueRule("account", ordered="account")
+    shapes = [run(1, 30), keyed(*"abcdefghijkl"), run(40, 1), keyed("m"), run(50, 20)]
+    batches, expected, number = [], dict[int, list[bytes]](), 0
+    for handler, shape in enumerate(shapes):
+        numbers = range(number, number := number + len(shape))
+        bodies = tuple(b'{"account":%d,"n":%d}' % (n % 9, n) for n in numbers)
+        batches.append(
+            msgspec.structs.replace(shape, handler=f"shop.h{handler}", bodies=bodies, per=rule.text)
+        )
+        for body, key in zip(bodies, value_keys(rule, "", bodies), strict=True):
+            expected.setdefault(partition_of_value(key, 4), []).append(body)
+    store_together(log, [batches[:3]])
+    log.append(batches[3:])
+    found = everything(log)
+    assert len(expected) > 1
+    assert {at: [body for row in rows for body in row.batch.bodies] for at, rows in found.items()} == expected
+    assert {row.batch.per for rows in found.values() for row in rows} == {rule.text}
 
 
 def test_what_was_appended_is_read_back_equal(log: TaskLog) -> None:

@@ -127,6 +127,18 @@ def test_the_queue_of_the_partner_starts_ten_tasks_a_minute(run: Run, cluster: I
     assert sum(map(cluster.runs, handles)) == 10
 
 
+def test_rules_hold_for_each_customer(run: Run, cluster: InMemoryCluster) -> None:
+    page = run(*examples("guides/per-customer.md", "python"))
+    cluster.use(page.app)
+    flood, small = page.export.submit_many([(1,)] * 12), page.export.submit(2)
+    booked = [page.deposit.submit(1, 100), page.withdraw.submit(1, 100)]
+    first, second = page.refresh.submit(7), page.refresh.submit(7)
+    old, new = page.index.submit(1, "a"), page.index.submit(1, "ab")
+    cluster.advance("59s")
+    assert (sum(map(cluster.runs, flood)), cluster.runs(small), second) == (10, 1, first)
+    assert [cluster.runs(each) for each in (*booked, first, old, new)] == [1, 1, 1, 0, 1]
+
+
 def test_schedules_fire(run: Run, cluster: InMemoryCluster) -> None:
     (schedules,) = examples("guides/schedules.md", "python")
     page = run(schedules)

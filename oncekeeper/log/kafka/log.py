@@ -206,6 +206,8 @@ class KafkaLog:
         if not pieces:
             return []
         limit = min(self._limit(topic) for topic in (self._topics.default, *(piece[0] for piece in pieces)))
+        if any(piece.per for _, _, piece in pieces):
+            self._sender.keep_order()
         rows: list[PartitionRecords] = []
         try:
             for topic, _, piece in pieces:

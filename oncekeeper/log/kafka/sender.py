@@ -111,6 +111,7 @@ class Sender:
         self._timeout_ms = send_timeout_ms
         self._producer: Producer | None = None
         self._limit = 0
+        self._in_order: dict[str, str] = {}
 
     def send(self, rows: Iterable[PartitionRecords], message_bytes_max: int) -> None:
         """Stores the records of every row. Raises Unsent or UnknownAppend.
@@ -130,6 +131,13 @@ class Sender:
             for record in records:
                 if not self._hand_over_one(producer, call, record, note):
                     break
+
+    def keep_order(self) -> None:
+        """From now on no record overtakes an earlier one of its partition. An idempotent producer ensures that by
+        itself. With acks=1 only one request may be under way, because a request that is sent again comes later."""
+        if not (self._settings.acks_all or self._in_order):
+            self._in_order = {"max.in.flight": "1"}
+            self._discard()
 
     def close(self) -> None:
         self._discard()
@@ -246,7 +254,7 @@ class Sender:
             "error_cb": self.words.note,
         }
         try:
-            return Producer({**ours, **given, **fixed}, logger=_quiet)
+            return Producer({**ours, **given, **fixed, **self._in_order}, logger=_quiet)
         except (KafkaException, ValueError, TypeError) as error:
             raise LogUnusable(
                 f"{self._address}: kafka settings: {self._settings.clean(in_words(error))}"

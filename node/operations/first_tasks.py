@@ -1,0 +1,75 @@
+"""Finds the task that stands for a submit of a ``unique`` task, so that the submitter gets its id.
+
+A submit need not be stored if a task of its value is *open* (raft/ledger/values.py) at some moment after the submit
+began: that is when the ledger would merge the two. So the ledger is read behind a barrier. An old replica could
+show a task as open whose run has begun, and the submit would be swallowed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.api import NodeApi, fresh
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.worker.messages import HandlerInfo
+
+WAIT_S = 2.0
+"""How long a submit waits for the ledger to decide about its stored task."""
+BEHIND_S = 30.0
+"""If that was not enough, the nodes are behind with the log. Then the handler's submits do not wait for so long."""
+_LOOK_S_MIN, _LOOK_S_MAX = 0.002, 0.02
+
+
+def is_unique(info: HandlerInfo | None) -> bool:
+    rule = parse_rule(info.per) if info is not None and info.per else None
+    return rule is not None and bool(rule.unique)
+
+
+def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
+    """Returns the task into which this replica would merge a new task of a unique handler."""
+    rule = parse_rule(info.per)
+    assert rule is not None
+    place = ledger.values.open_place(value_keys(rule, info.name, [body])[0])
+    return place.id if place is not None and place.rule == rule else None
+
+
+class FirstTasks:
+    """Both questions are only for handlers with ``is_unique``."""
+
+    def __init__(self, node: NodeApi) -> None:
+        self._node = node
+        self._behind_until: dict[str, float] = {}  # by handler
+
+    async def before_storing(self, info: HandlerInfo, body: bytes) -> TaskId | None:
+        """Returns the task that stands for a new one; None if the new one must be stored."""
+        # Without an open task here, save the barrier. If we are wrong, ``after_storing`` finds that task.
+        if open_task(self._node.ledger, info, body) is None or not await fresh(self._node):
+            return None
+        return open_task(self._node.ledger, info, body)
+
+    async def after_storing(self, info: HandlerInfo, task_id: TaskId) -> TaskId | None:
+        """Returns the task into which this one was merged; None if it was not, or not in time."""
+        until, pause_s = time.monotonic() + WAIT_S, _LOOK_S_MIN
+        while self._is_undecided(task_id) and self._is_worth_waiting(info):
+            if time.monotonic() > until:
+                self._behind_until[info.name] = time.monotonic() + BEHIND_S
+                break
+            await asyncio.sleep(pause_s)
+            pause_s = min(pause_s * 1.25, _LOOK_S_MAX)
+        found = self._node.ledger.describe(task_id)
+        return found.into if found.state == "merged" else None
+
+    def _is_undecided(self, task_id: TaskId) -> bool:
+        ledger = self._node.ledger
+        return task_id not in ledger.values.places and ledger.describe(task_id).state in (
+            "new",
+            "unallocated",
+        )
+
+    def _is_worth_waiting(self, info: HandlerInfo) -> bool:
+        is_behind = time.monotonic() < self._behind_until.get(info.name, float("-inf"))
+        return not is_behind and info.queue not in self._node.ledger.paused_queues()

@@ -1,0 +1,38 @@
+"""Sorts the tasks of one submit by their values, before they get their ids.
+
+A row of the log has consecutive ids, and all its tasks are in one partition. Unsorted, nearly each marked task
+would need a row of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.errors import InvalidTask
+from oncekeeper.message.value_keys import sort_key, value_keys
+
+T = TypeVar("T")
+
+
+class ValueOrder:
+    """The tasks of one value keep their order. Raises InvalidTask if ``per`` is no rule."""
+
+    def __init__(self, per: str, handler: str, bodies: Sequence[bytes]) -> None:
+        if (rule := parse_rule(per)) is None:
+            raise InvalidTask("per", f"must be the rule of a handler, not {per!r}")
+        keys = list(map(sort_key, value_keys(rule, handler, bodies)))
+        self._positions = sorted(range(len(keys)), key=keys.__getitem__)
+
+    def sorted(self, items: Sequence[T]) -> list[T]:
+        """``items``: one for each task, in the caller's order."""
+        return [items[at] for at in self._positions]
+
+    def as_given(self, ids: Ids) -> Ids:
+        """Returns the ids of the sorted tasks in the caller's order."""
+        given: list[TaskId] = [0] * len(self._positions)
+        for at, task_id in zip(self._positions, ids, strict=True):
+            given[at] = task_id
+        return ids_of(given)

@@ -1,0 +1,82 @@
+"""Every way to submit keeps the order of a value, and unique tasks get one id, with real nodes and workers."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from oncekeeper import Client
+from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.submits import unique
+from tests.support.accounts_app import app, book, refresh, split
+from tests.support.real_cluster import RealCluster
+
+ACCOUNTS = range(5)
+
+
+def submit_in_every_way(cluster: RealCluster, client: Client) -> None:
+    for account in ACCOUNTS:
+        book.submit(0, account)
+        asyncio.run(book.submit_async(1, account))
+        client.submit(book.name, {"number": 2, "account": account}, queue="default")
+    book.submit_many((number, account) for number in (3, 4) for account in ACCOUNTS)
+    with app.together():
+        for account in ACCOUNTS:
+            book.options(key=f"five {account}").submit(5, account)
+            book.submit(6, account)
+    tasks = [
+        {"handler": book.name, "body": {"number": number} | ({"account": account} if account else {})}
+        | ({"key": f"seven {account}"} if number == 7 else {})
+        for number in (7, 8, 9)
+        for account in ACCOUNTS
+    ]
+    cluster.api().post("/v1/tasks", {"tasks": tasks})
+    cluster.cli("submit", book.name, "--body", '{"number": 10}')
+    split.submit(10, 4)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "is_remote"),
+    [
+        (1, False),
+        pytest.param(3, False, marks=pytest.mark.nightly),
+        pytest.param(1, True, marks=pytest.mark.nightly),
+    ],
+)
+def test_accounts_keep_their_order_and_a_unique_task_has_one_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: int, is_remote: bool
+) -> None:
+    monkeypatch.setattr(unique, "TIMEOUT_S", 60)
+    with RealCluster(
+        tmp_path, nodes=nodes, app="tests.support.accounts_app:app", is_remote=is_remote
+    ) as cluster:
+        (runs := cluster.home / "runs").touch()
+        cluster.start()
+        cluster.wait_up()
+        monkeypatch.setitem(app._clients, "", client := cluster.client)
+        client.queue_of(book.name)  # waits for the handlers for as long as it takes
+        submit_in_every_way(cluster, client)
+        first = refresh.submit(7)
+        eventually("all have run", lambda: len(runs.read_text().splitlines()) == 58)
+
+        with ThreadPoolExecutor(4) as pool:
+            again = [
+                *pool.map(lambda _: refresh.submit(7), range(8)),
+                client.submit(refresh.name, {"page": 7}),
+            ]
+        posted = cluster.api().post("/v1/tasks", {"handler": refresh.name, "body": {"page": 7}})
+        keyed = refresh.options(key="own").submit(7)
+        assert {(each.id, each.was_new) for each in again} == {(first.id, False)}
+        assert (posted, keyed != first) == ({"ids": [first.id], "duplicates": 1}, True)
+        (cluster.home / "go").touch()
+        assert first.result(60) == 7
+
+    lines = [line.split() for line in runs.read_text().splitlines()]
+    booked = {
+        account: [int(line[2]) for line in lines if line[:2] == ["book", str(account)]]
+        for account in range(6)
+    }
+    assert booked == {account: [*range(count)] for account, count in enumerate((11, 10, 10, 10, 11, 5))}

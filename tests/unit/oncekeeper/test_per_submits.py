@@ -1,0 +1,172 @@
+"""Submits of tasks with a rule for each value, in the test kit, which runs the real coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from oncekeeper import App, ClusterUnreachable, GiveUp, InvalidTask, Letter, UnknownSubmit, current_task
+from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.connection import known_handlers
+from oncekeeper.connection.known_handlers import KnownHandlers
+from oncekeeper.log.partitioning import MARKED_TASKS_MAX
+from oncekeeper.schedules import every
+from oncekeeper.submits.unique import FirstIds
+from tests.support.log_suite import everything
+
+
+@pytest.fixture
+def shop(oncekeeper_cluster: InMemoryCluster) -> Any:
+    app, ran = App("shop"), []
+
+    @app.task(per="account", ordered=True, keep_result=True)
+    def book(account: int, number: int) -> int:
+        if number < 0:
+            raise GiveUp("overdrawn")
+        ran.append((account, number))
+        return number
+
+    @app.task
+    def total() -> list[int]:
+        return current_task().after.results()
+
+    @app.task(unique="waiting")
+    def refresh(page: int, language: str = "en") -> None:
+        ran.append(page)
+
+    @app.task
+    def parent() -> list[str]:
+        return [refresh.submit(1).id, refresh.submit(1).id]
+
+    oncekeeper_cluster.use(app)
+    names = {"book": book, "total": total, "refresh": refresh, "parent": parent}
+    return SimpleNamespace(app=app, ran=ran, cluster=oncekeeper_cluster, **names)
+
+
+def rows_of(shop: Any) -> list[Any]:
+    return [row.batch for rows in shop.app.client.with_log(everything).values() for row in rows]
+
+
+def test_many_mixed_values_are_stored_in_few_rows_and_handles_keep_the_callers_order(shop):
+    items = [(number % 3000, number) for number in range(10_000)]
+    handles = shop.book.submit_many(items)
+    rows = rows_of(shop)
+    bodies = {task_id: body for row in rows for task_id, body in zip(row.ids, row.bodies, strict=True)}
+    assert max(map(len, rows)) == MARKED_TASKS_MAX
+    assert len(rows) <= 10_000 // MARKED_TASKS_MAX + shop.app.client.with_log(lambda log: log.partitions)
+    assert [bodies[each.task_id] for each in handles] == [
+        b'{"account":%d,"number":%d}' % each for each in items
+    ]
+    assert [handles[at] for at in (0, 4321, -1)] == [[*handles][at] for at in (0, 4321, -1)]
+    assert shop.total.options(after=handles)._options.after.runs == ((1, 10_000),)
+
+
+def test_the_tasks_of_a_submit_many_run_in_order_and_their_results_have_it(shop):
+    handles = shop.book.submit_many((number % 7, number) for number in range(40))
+    assert shop.total.options(after=handles).submit().result() == [*range(40)]
+    assert sorted(shop.ran, key=lambda each: each[0]) == sorted(shop.ran)
+
+
+def test_after_an_unknown_submit_the_same_bodies_get_the_same_ids(shop, monkeypatch):
+    client, sent = shop.app.client, []
+
+    def lost(batches, ids, together=False):
+        sent.append([(batch.ids, batch.bodies) for batch in batches])
+        raise UnknownSubmit("no answer", ids)
+
+    monkeypatch.setattr(client, "_post", lost)
+    bodies, ids = [b'{"account":%d,"number":0}' % account for account in range(20)], None
+    for _ in range(2):
+        with pytest.raises(UnknownSubmit) as raised:
+            client.store(shop.book.name, bodies, per=shop.book.handler.per, ids=ids)
+        ids = raised.value.ids
+    assert sent[0] == sent[1]
+
+
+def test_a_dead_letter_holds_back_its_account_and_is_retried_in_the_same_partition(shop):
+    dead, held, other = shop.book.submit(1, -1), shop.book.submit(1, 2), shop.book.submit(2, 3)
+    shop.cluster.run_until_idle()
+    dead.retry()
+    shop.cluster.run_until_idle()
+    assert [shop.cluster.runs(each) for each in (dead, held, other)] == [2, 0, 1]
+    places = shop.app.client.with_log(lambda log: log.find(dead.task_id) + log.find(held.task_id))
+    assert len({(each.partition, each.batch.per) for each in places}) == 1
+
+
+def test_firings_and_notices_are_marked(shop):
+    app = App("bank")
+
+    @app.task(per="account", ordered=True, schedule=every("10s"))
+    def interest(account: int = 1) -> None:
+        raise GiveUp("closed")
+
+    @app.task(name="on_dead", per="letter.handler", concurrency=1)
+    def on_dead(letter: Letter) -> None: ...
+
+    shop.cluster.use(app)
+    shop.cluster.advance("11s")
+    marks = {each.name: each.handler.per for each in (interest, on_dead)}
+    assert {row.handler: row.per for row in rows_of(shop)} == marks
+
+
+def test_a_submit_by_name_is_marked_and_cannot_leave_the_queue_of_its_order(shop):
+    shop.app.client.submit(shop.book.name, {"account": 1, "number": 1}, queue="default")
+    shop.app.client.submit_many(shop.book.name, [{"account": 1, "number": 2}])
+    assert [row.per for row in rows_of(shop)] == [shop.book.handler.per] * 2
+    with pytest.raises(InvalidTask, match="queue: must be 'default'"):
+        shop.app.client.submit(shop.book.name, {"account": 1, "number": 3}, queue="fast")
+
+
+def test_a_second_unique_submit_gets_the_first_handle_until_that_has_run(shop):
+    first = shop.refresh.submit(1)
+    again = [
+        shop.refresh.submit(1, "en"),
+        asyncio.run(shop.refresh.submit_async(page=1)),
+        shop.app.client.submit(shop.refresh.name, {"page": 1}),
+    ]
+    assert [(each, each.was_new) for each in (first, *again)] == [(first, True)] + [(first, False)] * 3
+    assert len(rows_of(shop)) == 1
+    first.result()
+    shop.refresh.submit(1).result()
+    assert shop.ran == [1, 1]
+
+
+def test_a_unique_task_with_a_key_or_a_wait_or_an_owner_is_stored_under_its_own_id(shop):
+    first = shop.refresh.submit(1)
+    others = [
+        shop.refresh.options(**each).submit(1) for each in ({"key": "k"}, {"delay": 60}, {"after": first})
+    ]
+    with shop.app.together():
+        others.append(shop.refresh.submit(1))
+    assert len({each.id for each in (first, *others)} | {*shop.parent.submit().result()}) == 7
+
+
+def unreachable(asked: list[object]) -> Any:
+    def ask(*_: object, **__: object) -> Any:
+        asked.append(1)
+        raise ClusterUnreachable("all nodes are down")
+
+    return ask
+
+
+def test_a_unique_submit_does_not_wait_again_for_nodes_that_have_not_answered():
+    firsts = FirstIds(unreachable(asked := []))
+    assert (firsts.find("shop.refresh", b"{}"), firsts.find("shop.refresh", b"{}", 7), len(asked)) == (
+        None,
+        None,
+        1,
+    )
+
+
+def test_a_client_keeps_the_rules_that_it_has_learnt_while_no_node_answers(monkeypatch):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(known_handlers, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    known, down = KnownHandlers(), unreachable(asked := [])
+    answer = {"handlers": [{"name": "shop.book", "queue": "default", "per": "a ordered=a"}]}
+    found = []
+    for clock.now_s, ask in ((0, down), (1, down), (6, lambda: answer), (60, down), (70, down), (71, down)):
+        found.append(known.rule_of("shop.book", ask))
+    assert (found, len(asked)) == (["", ""] + ["a ordered=a"] * 4, 2)
