@@ -13,15 +13,17 @@ from oncekeeper.dedup import suspects as suspect_values
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import leases as ledger_leases
 from oncekeeper.raft.ledger import queues as ledger_registry
+from oncekeeper.raft.ledger import recent_starts, value_table
 from oncekeeper.raft.ledger import schedules as ledger_schedules
 from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import snapshot as ledger_snapshot
 from oncekeeper.raft.ledger import state as ledger_state
 from oncekeeper.raft.ledger import suspects as ledger_suspects
 from oncekeeper.raft.ledger import tokens as ledger_tokens
+from oncekeeper.raft.ledger import values as ledger_values
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
-from tests.support.ledger_model import KINDS, random_steps, run
+from tests.support.ledger_model import KINDS, RULES, random_steps, run
 
 small = st.integers(0, 119)
 steps = st.lists(st.tuples(st.integers(0, KINDS - 1), small, small, small, small), max_size=50)
@@ -38,6 +40,24 @@ def test_the_ledger_says_and_does_what_a_naive_ledger_does(
 @pytest.mark.parametrize("seed", range(24))
 def test_long_random_histories_agree_also_with_a_replica_that_is_restored_again_and_again(seed: int) -> None:
     run(random_steps(seed, 250), twin=seed % 2 == 0, version=NEWEST if seed % 3 else 1)
+
+
+@pytest.fixture
+def few_places(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(value_table, "UNCLAIMED_MAX", 3)
+
+
+def run_with_values(seed: int, twin: bool) -> None:
+    run(random_steps(seed, 150), twin=twin, rule=RULES[seed % len(RULES)])
+
+
+@pytest.mark.usefixtures("few_places")
+@pytest.mark.parametrize(
+    "seeds", [range(8), pytest.param(range(8, 300), marks=pytest.mark.nightly)], ids=str
+)
+def test_places_merges_and_rates_of_values_agree_also_after_snapshots(seeds: range) -> None:
+    for seed in seeds:
+        run_with_values(seed, twin=True)
 
 
 # ruff: noqa: E501 - a row of the table of planted bugs is one line
@@ -115,6 +135,40 @@ def test_a_planted_bug_is_seen(
         except (AssertionError, LedgerCorrupt, KeyError, ValueError):
             return
     pytest.fail(f"400 random histories did not show that {bug}")
+
+
+PLANTED_IN_VALUES = [
+    ("a claim needs no place", ledger_claims, "if has_place:", "if True:"),
+    ("a start that never was counts", ledger_claims, "if state.values.places:", "if False:"),
+    ("a retried task is merged", ledger_values, " and _is_untouched(state, task_id)", ""),
+    ("debounce keeps the first task", ledger_values, "new.offset > old.offset", "False"),
+    ("a burst has no longest wait", ledger_values, "min(old.first_ms, new.first_ms)", "new.first_ms"),
+    ("a running task is open", value_table, 'place.rule.unique != "unfinished"', "False"),
+    ("a dead letter holds back nothing", value_table, 'rule.if_dead == "wait"', "False"),
+    ("a retry gives up its turn", value_table, "if rule.ordered or rule.merges:", "if rule.merges:"),
+    ("one claim passes the limit", value_table, "granted[place.key] = before + 1", "pass"),
+    ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
+    ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
+    ("the first step of time counts", recent_starts, "group.steps + 1, now_ms", "2, now_ms"),
+    ("merged tasks count as executed after a failure", ledger_state, "if new is None:", "if True:"),
+    ("a snapshot forgets the places", ledger_snapshot, "ValueTable(body.value_places)", "ValueTable()"),
+    ("a snapshot forgets the starts", value_table, "RecentStarts(row.starts)", "RecentStarts(())"),
+    ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
+]  # fmt: skip
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("few_places")
+@pytest.mark.parametrize(
+    ("bug", "module", "right", "wrong"), PLANTED_IN_VALUES, ids=[row[0] for row in PLANTED_IN_VALUES]
+)
+def test_a_planted_bug_in_the_rules_for_values_is_seen(
+    bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(module, right, wrong, monkeypatch)
+    with pytest.raises((AssertionError, LedgerCorrupt, KeyError)):  # noqa: PT012 - any of the seeds may show it
+        for seed in range(200):
+            run_with_values(seed, twin="snapshot" in bug)
 
 
 def plant(module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,9 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import commands as words
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, encode_proposal
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Advance,
     AllocateIds,
     Answered,
@@ -44,7 +46,8 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.versions import is_readable
+from oncekeeper.raft.ledger.versions import NEWEST, is_readable
+from tests.support.ledger_model import RULES, VALUES
 
 # pytest would take names that start with Test for its own, so ``words.Testify`` is not imported by name.
 # Small numbers collide with the state; the rest are the borders of what can be encoded, and beyond.
@@ -78,6 +81,19 @@ timetables = st.builds(
     numbers,
     st.sampled_from(["none", "all", "x"]),
 )
+rules = st.sampled_from([*RULES, ValueRule(""), ValueRule("v", starts=1), ValueRule("v", debounce_ms=5)])
+few_ids = st.builds(lambda start, count: Ids(((start, count),)), st.integers(1, 14), st.integers(1, 3))
+
+
+@st.composite
+def admissions(draw: st.DrawFn) -> Admit:
+    """An Admit whose parts have the right lengths, so that it mostly passes the checks."""
+    some, rule = draw(few_ids), draw(rules)
+    each = st.tuples(*[numbers] * len(some))
+    values = b"".join(draw(st.sampled_from(VALUES)) for _ in some)
+    return Admit(some, "h", rule, values, draw(numbers), draw(each), draw(each) if rule.debounce_ms else ())
+
+
 commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Join, texts, numbers, numbers, st.booleans(), texts),
     st.builds(Heartbeat, numbers),
@@ -87,6 +103,11 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(AllocateIds, numbers),
     st.builds(StartIds, numbers),
     st.builds(Claim, numbers, ids, numbers),
+    st.builds(Claim, st.just(1), few_ids, start_within_ms=numbers, needs_place=st.booleans()),
+    st.builds(
+        Admit, ids, texts, rules, keys, numbers, st.tuples(numbers), st.lists(numbers, max_size=1).map(tuple)
+    ),
+    admissions(),
     st.builds(Settle, numbers, settlements),
     st.builds(words.Testify, texts, numbers, testimonies),
     st.builds(Rule, ids, st.sampled_from(Verdict), texts, texts, numbers),
@@ -110,10 +131,12 @@ proposals = st.builds(Proposal, numbers, numbers, st.lists(commands, max_size=4)
 PUT = PutSchedule("t", Timetable("* * * * *", "", "t", "t", b"{}"), "hand", "t", 1)
 
 
-def started() -> Ledger:
+def started(version: int) -> Ledger:
     """A ledger with two sessions (1 and 2), open claims, a suspect and a schedule."""
     ledger = Ledger(1)
-    whole = (Join("n1", 1, 4000), Join("n2", 1, 4000), AllocateIds(40), PUT)
+    raises = [words.RaiseVersion(each, ()) for each in range(2, version + 1)]
+    joins = [Join(node, 1, 4000, speaks=version) for node in ("n1", "n2")]
+    whole = (*raises, *joins, AllocateIds(40), PUT)
     ledger.apply_proposal(1, Proposal(7, 1, whole))
     doubt = Settlement(2, Ids(((1, 3),)), Result.DOUBT)
     ledger.apply_proposal(2, Proposal(7, 2, (Claim(1, Ids(((1, 10),), (b"a" * 16,))), Settle(1, (doubt,)))))
@@ -129,9 +152,10 @@ def counted(command: Command) -> int:
 
 
 @settings(max_examples=300, deadline=None)
-@given(st.lists(proposals, max_size=6))
-def test_any_command_values_are_answered_and_never_raise(drawn: list[Proposal]) -> None:
-    ledger = started()
+@given(st.lists(proposals, max_size=6), st.sampled_from([1, NEWEST]))
+def test_any_command_values_are_answered_and_never_raise(drawn: list[Proposal], version: int) -> None:
+    ledger = started(version)
+    assert (ledger.version, len(ledger.sessions)) == (version, 2)
     for index, proposal in enumerate(drawn, start=3):
         effects = ledger.apply_proposal(index, proposal)
         if not is_readable(proposal, ledger.version):

@@ -13,9 +13,13 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any
 
-from oncekeeper.dedup.ids import Ids
+from msgspec.structs import replace
+
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Advance,
     Allocated,
     AllocateIds,
@@ -43,6 +47,7 @@ from oncekeeper.raft.ledger.commands import (
     Launched,
     Leave,
     LettersClosed,
+    MergeEnded,
     Outcome,
     PauseSchedule,
     Proposal,
@@ -61,15 +66,18 @@ from oncekeeper.raft.ledger.commands import (
     Settlement,
     Stale,
     Suspected,
+    TasksMerged,
     Testified,
     Testify,
     Testimony,
     Timetable,
+    ValuesFreed,
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_naive import KEYS, NODES, WORKERS, Lease, NaiveLedger, One
+from tests.support.ledger_naive_values import NaiveValues
 
 Step = tuple[int, int, int, int, int]
 
@@ -77,6 +85,18 @@ KINDS = 32
 """How many kinds of step there are; some commands are more than one, and so more frequent."""
 FIRST_KINDS = 27
 """So many of them exist in the first version of the ledger."""
+
+RULES = (
+    ValueRule("v", concurrency=2),
+    ValueRule("v", starts=2, window_ms=1500),
+    ValueRule("v", starts=9, window_ms=700),
+    ValueRule("v", ordered="o"),
+    ValueRule("v", ordered="o", if_dead="run", starts=2, window_ms=700),
+    ValueRule("v", unique="waiting", concurrency=1),
+    ValueRule("v", unique="unfinished"),
+    ValueRule("v", debounce_ms=100, debounce_max_ms=300, starts=1, window_ms=700),
+)
+VALUES = (b"a" * 16, b"b" * 16)
 
 SETTINGS = LedgerSettings(closed_retention_ms=20_000_000, keyed_retention_ms=10**12, tokens_per_proposer=8)
 
@@ -194,6 +214,52 @@ class Decoder:
             self.fences.append(fence)
 
 
+class ValueDecoder(Decoder):
+    """Makes histories in which all tasks have a rule for their values. The rule changes now and then, as it does
+    with a new version of the application."""
+
+    model: NaiveValues
+    OTHER_KINDS = (0, 3, 3, 3, 5, 5, 6, 6, 6, 6, 6, 6, 29, 9, 9, 9, 9, 9, 9, 11, 13, 14, 15, 26, 31, 2)
+
+    def __init__(self, model: NaiveValues, rule: ValueRule) -> None:
+        super().__init__(model, KINDS)
+        self.rule = rule
+
+    def ids(self, a: int, b: int) -> Ids:
+        """Mostly tasks that have a place."""
+        holders = list(self.model.places)
+        if not holders or a % 4 == 0:
+            return super().ids(a, b)
+        return ids_of([*holders[a % len(holders) :], *self.model.merged][: b % 3 + 1])
+
+    def command(self, step: Step) -> Command:
+        kind, a, b, c, d = step
+        for session in self.model.sessions if kind >= len(self.OTHER_KINDS) and d % 4 == 0 else ():
+            return Heartbeat(session)
+        if kind < len(self.OTHER_KINDS) and self.model.sessions and (kind + d) % 8:
+            command = super().command((self.OTHER_KINDS[kind], a, b, c, d))
+            return (
+                replace(command, needs_place=True, start_within_ms=90)
+                if isinstance(command, Claim)
+                else command
+            )
+        if not self.model.sessions:
+            return super().command((0, a, b, c, d))
+        if c == 0:
+            self.rule = RULES[d % len(RULES)]
+        ids = super().ids(self.model.next_id - a % 9, b) if a % 3 else super().ids(a, b)
+        numbers = [_number(each) for each in ids]
+        keys = b"".join(VALUES[number % 3 // 2] for number in numbers)
+        times_ms = (
+            tuple(70 * number + 99 * (number % 2) for number in numbers) if self.rule.debounce_ms else ()
+        )
+        return Admit(ids, "h", self.rule, keys, c % 7 // 6, tuple(numbers), times_ms)
+
+
+def _number(task_id: TaskId) -> int:
+    return task_id if isinstance(task_id, int) else task_id[0]
+
+
 def expanded(answer: Answer) -> Any:
     """An answer of the real ledger as the model would say it."""
     match answer:
@@ -230,6 +296,10 @@ def expanded_events(events: Iterable[Event]) -> Iterator[tuple[Any, ...]]:
                 yield from (("freed", each) for each in ids)
             case LettersClosed(ids, by, reason):
                 yield from (("letter closed", each, by, reason) for each in ids)
+            case TasksMerged(ids, into):
+                yield from (("merged", each, into) for each in ids)
+            case MergeEnded(ids, into, _, is_executed):
+                yield from (("merge ended", each, into, is_executed) for each in ids)
             case Deleted(ids, by):
                 yield from (("deleted", each, by) for each in ids)
             case ScheduleChanged(name):
@@ -283,6 +353,28 @@ def compare(ledger: Ledger, model: NaiveLedger) -> None:
     compare_schedules(ledger, model)
 
 
+def compare_values(ledger: Ledger, model: NaiveValues) -> None:
+    assert {each: (place.key, place.is_open) for each, place in ledger.values.places.items()} == {
+        each: (place.key, place.is_open) for each, place in model.places.items()
+    }
+    for each, place in model.places.items():
+        if times_ms := place.times_ms:
+            due_ms = min(max(times_ms) + place.rule.debounce_ms, min(times_ms) + place.rule.debounce_max_ms)
+            assert ledger.values.places[each].due_ms == due_ms
+    assert {each: ledger.describe(each).into for each in model.merged} == model.merged
+    assert ledger.counts().merged == len(model.merged)
+    assert [ledger.values.starts.of(key) for key in VALUES] == [model.count(key)[2] for key in VALUES]
+
+
+def full_values(decoder: Decoder) -> set[tuple[bytes, ValueRule]]:
+    """The values that have no place free. A node that waits for one of them must be told when that changes."""
+    if not isinstance(decoder, ValueDecoder):
+        return set()
+    rule, model = decoder.rule, decoder.model
+    is_unchanged = all(place.rule == rule for place in model.places.values())
+    return {(key, rule) for key in VALUES if is_unchanged and not model.has_room(key, rule)}
+
+
 def compare_schedules(ledger: Ledger, model: NaiveLedger) -> None:
     assert {key: firing.timetable for key, firing in ledger.firings.items()} == model.firings
     assert ledger.schedules.keys() == model.schedules.keys()
@@ -305,21 +397,28 @@ def compare_schedules(ledger: Ledger, model: NaiveLedger) -> None:
 def history(seed: int) -> str:
     """What a random history came to: the digest of its ledger, and one of all that was answered and told."""
     told = hashlib.blake2b(digest_size=16)
-    ledger = run(random_steps(seed, 200), told=told)
+    ledger = run(random_steps(seed, 200), told=told, rule=RULES[-seed] if seed % 2 else None)
     return f"{ledger.digest().hex()} {told.hexdigest()}"
 
 
 def run(
-    steps: Iterable[Step], *, twin: bool = False, version: int = NEWEST, told: hashlib.blake2b | None = None
+    steps: Iterable[Step],
+    *,
+    twin: bool = False,
+    version: int = NEWEST,
+    told: hashlib.blake2b | None = None,
+    rule: ValueRule | None = None,
 ) -> Ledger:
     """Apply the steps to both ledgers; AssertionError or LedgerCorrupt at the first difference.
 
     With ``twin`` a third one is restored from a snapshot now and then, and must agree in bytes.
-    ``version``: that of the ledger's rules, 1 or the newest.
+    ``version``: that of the ledger's rules, 1 or the newest. ``rule``: all tasks have a rule for their values, at
+    first this one.
     """
-    ledger, model = Ledger(5, SETTINGS), NaiveLedger()
-    other = Ledger(5, SETTINGS)
-    decoder = Decoder(model, KINDS if version == NEWEST else FIRST_KINDS)
+    ledger, other = Ledger(5, SETTINGS), Ledger(5, SETTINGS)
+    kinds = KINDS if version == NEWEST else FIRST_KINDS
+    decoder = Decoder(NaiveLedger(), kinds) if rule is None else ValueDecoder(NaiveValues(), rule)
+    model = decoder.model
     prelude = [AllocateIds(9), Join("n1", 1, 3000, speaks=NEWEST), Join("n2", 1, 2000, speaks=NEWEST)]
     if version == NEWEST:
         raises = [RaiseVersion(each, ()) for each in range(2, NEWEST + 1)]
@@ -328,6 +427,7 @@ def run(
     index = 0
     while prelude or pending:
         index += 1
+        full = full_values(decoder)
         if prelude:
             commands: list[Command] = [prelude.pop(0)]
             expected = [model.apply(index, commands[0])]
@@ -345,10 +445,8 @@ def run(
                 expected.append(model.apply(index, commands[-1]))
         payload = encode_proposal(Proposal(9, index, tuple(commands)))
         effects = ledger.apply(index, payload)
-        assert [expanded(answer) for answer in effects.answers] == list(map(told_by_model, expected)), (
-            index,
-            commands,
-        )
+        answers = [expanded(answer) for answer in effects.answers]
+        assert answers == list(map(told_by_model, expected)), (index, commands, answers, expected)
         assert Counter(expanded_events(effects.events)) == Counter(model.events), (index, commands)
         model.events.clear()
         if told is not None:
@@ -362,6 +460,10 @@ def run(
             assert again == Effects(index, effects.proposal, effects.answers, (), True)
             entries.append((index, payload, again))
         compare(ledger, model)
+        if isinstance(model, NaiveValues):
+            compare_values(ledger, model)
+            freed = {key for event in effects.events if isinstance(event, ValuesFreed) for key in event.keys}
+            assert {key for key, old in full if model.has_room(key, old)} <= freed, (index, commands)
         ledger.check_invariants()
         if twin:
             for at, sent, expected_effects in entries:
