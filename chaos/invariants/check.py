@@ -54,6 +54,7 @@ from oncekeeper.chaos.invariants.tasks import (
     each_acknowledged_task_ends_once,
     effects_are_as_many_as_allowed,
     failed_attempts_took_no_effect,
+    merged_tasks_end_with_the_task_that_stands_for_them,
     nothing_runs_that_nobody_submitted,
     what_was_acknowledged_survives,
 )
@@ -76,7 +77,13 @@ INVARIANTS = (
         (each_acknowledged_task_ends_once, nothing_runs_that_nobody_submitted),
     ),
     Invariant(
-        2, "no effect is lost or doubled", (effects_are_as_many_as_allowed, failed_attempts_took_no_effect)
+        2,
+        "no effect is lost or doubled",
+        (
+            effects_are_as_many_as_allowed,
+            failed_attempts_took_no_effect,
+            merged_tasks_end_with_the_task_that_stands_for_them,
+        ),
     ),
     Invariant(
         3,

@@ -27,6 +27,7 @@ _FITS: Mapping[Outcome, tuple[LifeStage, ...]] = {
     Outcome.CANCELLED: (LifeStage.CANCELLED,),
     Outcome.DEAD: (LifeStage.DEAD,),
     Outcome.SUSPECT: (LifeStage.SUSPECT,),
+    Outcome.MERGED: (LifeStage.MERGED,),
     Outcome.HELD: (LifeStage.CLAIMED,),
     Outcome.BUSY: (LifeStage.CLAIMED, LifeStage.SUSPECT),
     Outcome.EARLY: (LifeStage.WAITING,),
@@ -105,7 +106,9 @@ def _fits(
     if asked.kind == "SETTLE":
         taken = (asked.index, asked.id, asked.fence) in settled
         if outcome is Outcome.SETTLED:
-            return taken and sessions.may_be_open(asked.session, asked.index)
+            # Several nodes may settle for a remote worker. A repetition is accepted even after the lease.
+            is_repeated = standings[0].state in (LifeStage.WAITING, LifeStage.DEAD)
+            return taken and (is_repeated or sessions.may_be_open(asked.session, asked.index))
         if outcome is Outcome.LAPSED:
             return taken and sessions.may_be_closed(asked.session, asked.index)
         if taken or (outcome is Outcome.FENCED and is_open):

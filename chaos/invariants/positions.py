@@ -10,14 +10,14 @@ from oncekeeper.dedup.ids import id_text
 
 
 def positions_pass_nothing_open(history: History) -> list[str]:
-    """6: all tasks below a committed position have ended, or are stored durably elsewhere."""
+    """6: all tasks below a committed position have ended, were merged, or are stored durably elsewhere."""
     wrong = []
     known, committed = lives(history), history.committed()
     for placed in history.placed:
         if placed.offset >= committed.get(placed.partition, 0) or placed.id in history.parked:
             continue
         state = known[placed.id].state if placed.id in known else LifeStage.NEW
-        if state not in TERMINAL:
+        if state not in (*TERMINAL, LifeStage.MERGED):
             wrong.append(
                 f"{id_text(placed.id)}: passed by position {committed[placed.partition]} of partition "
                 f"{placed.partition} at offset {placed.offset}, and is {state.value}"

@@ -4,6 +4,7 @@ So the model and the ledger check each other:
 
     new -> claimed -> executed | dead | waiting | suspect        suspect -> executed | waiting | dead
     new, waiting -> cancelled                                    dead, cancelled -> waiting (revived)
+    new, waiting -> merged -> executed | cancelled               dead -> cancelled (closed)
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class LifeStage(Enum):
     CLAIMED = "claimed"
     WAITING = "waiting"
     SUSPECT = "suspect"
+    MERGED = "merged"
     EXECUTED = "executed"
     DEAD = "dead"
     CANCELLED = "cancelled"
@@ -71,6 +73,8 @@ class TaskLife:
     rulings: int = 0
     revivals: int = 0
     by: str = ""  # what closed the task, if a ruling did
+    into: TaskId | None = None
+    """The task whose run has executed this one, which was merged into it."""
     suspected_at: int = 0
     wrong: list[str] = field(default_factory=list)
     _dead_by_word: int = 0
@@ -118,6 +122,19 @@ class TaskLife:
                     self._bad(decision, "had started or ended")
                 elif hold_ms:
                     self.state = LifeStage.WAITING
+            case h.Closed():
+                if self.state is not LifeStage.DEAD and not self._may_be_forgotten:
+                    self._bad(decision, "is no dead letter")
+                self.state = LifeStage.CANCELLED
+            case h.Merged():
+                if self.state not in (LifeStage.NEW, LifeStage.WAITING) or self.fences:
+                    self._bad(decision, "had started or ended")
+                self.state = LifeStage.MERGED
+            case h.MergeEnded(_, _, into, is_executed):
+                if self.state is not LifeStage.MERGED:
+                    self._bad(decision, "was not merged")
+                self.state = LifeStage.EXECUTED if is_executed else LifeStage.CANCELLED
+                self.into = into if is_executed else None
             case _:
                 assert_never(decision)
         self.standings.append(Standing(decision.index, self.state, self.fence, self.session))

@@ -58,6 +58,8 @@ def effects_are_as_many_as_allowed(history: History) -> list[str]:
 
 
 def _allowed(life: TaskLife, policy: str) -> tuple[int, int]:
+    if life.into is not None:
+        return 0, 0
     executed = life.state is LifeStage.EXECUTED
     # a policy or a person closed the task, without looking for its effect
     told = executed and life.by not in ("", "testimony", "check")
@@ -79,6 +81,24 @@ def _permitted(life: TaskLife, policy: str) -> int:
     """Returns how many additional effects were allowed. With "rerun", each attempt that did not succeed may add an
     effect. With "hold", only a person can allow another effect."""
     return {"rerun": life.reruns, "hold": life.rulings}.get(policy, 0)
+
+
+def merged_tasks_end_with_the_task_that_stands_for_them(history: History) -> list[str]:
+    """2: a merged task is executed in the entry in which the other task is. It is cancelled only in an entry in
+    which the other one dies or is cancelled."""
+    wrong = []
+    known = lives(history)
+    for each in history.decisions:
+        if not isinstance(each, h.MergeEnded):
+            continue
+        fits = (LifeStage.EXECUTED,) if each.is_executed else (LifeStage.DEAD, LifeStage.CANCELLED)
+        _, *standings = (known.get(each.into) or TaskLife(each.into)).at(each.index)
+        if not any(standing.state in fits for standing in standings):
+            what = "executed" if each.is_executed else "cancelled"
+            wrong.append(
+                f"{id_text(each.id)}: {what} with {id_text(each.into)}, which has not ended like that"
+            )
+    return wrong
 
 
 def failed_attempts_took_no_effect(history: History) -> list[str]:

@@ -162,7 +162,37 @@ class Postponed(HistoryEvent, frozen=True):
     t_ns: int = 0
 
 
-Decision = Claimed | Settled | Suspected | Testified | Ruled | Cancelled | Revived | Postponed
+class Closed(HistoryEvent, frozen=True):
+    """A person has closed a dead letter for good."""
+
+    index: int
+    id: TaskId
+    t_ns: int = 0
+
+
+class Merged(HistoryEvent, frozen=True):
+    """The task will not run, because the task ``into`` stands for it (``unique``, ``debounce``)."""
+
+    index: int
+    id: TaskId
+    into: TaskId
+    t_ns: int = 0
+
+
+class MergeEnded(HistoryEvent, frozen=True):
+    """A merged task has ended together with the task ``into``. If it is not executed, it is cancelled."""
+
+    index: int
+    id: TaskId
+    into: TaskId
+    is_executed: bool
+    t_ns: int = 0
+
+
+Decision = (
+    Claimed | Settled | Suspected | Testified | Ruled | Cancelled | Revived | Postponed | Closed
+    | Merged | MergeEnded
+)  # fmt: skip
 
 
 class SessionChanged(HistoryEvent, frozen=True):

@@ -160,6 +160,7 @@ def _words(*kinds: type[IntEnum]) -> Callable[[str], IntEnum]:
 
 READERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "id": parse_id,
+    "into": parse_id,
     "ids": lambda texts: tuple(map(parse_id, texts)),
     "where": tuple,
     "fact": _words(Fact),

@@ -103,7 +103,7 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
             case _:
                 pass  # the ledger's events tell the rest
     # One proposal that cancels a task and revives it is a retry of a task that the ledger has forgotten.
-    retried = [command.ids for command in effects.proposal.commands if isinstance(command, c.Revive)]
+    told = [command.ids for command in effects.proposal.commands if isinstance(command, c.Revive)]
     for event in effects.events:
         match event:
             case c.Suspected(ids, fence, node, incarnation, why):
@@ -112,8 +112,15 @@ def decisions_of(effects: c.Effects) -> Iterator[h.Decision]:
                 yield from (h.Testified(index, task_id, fence, node, fact) for task_id in ids)
             case c.Resolved(ids, fence, verdict, by, _):
                 yield from (h.Ruled(index, task_id, fence, verdict, by) for task_id in ids)
-            case c.Deleted(ids) if ids not in retried:
+            case c.LettersClosed(ids):
+                yield from (h.Closed(index, task_id) for task_id in ids)
+            case c.Deleted(ids) if ids not in told:
                 yield from (h.Cancelled(index, task_id) for task_id in ids)
+            case c.TasksMerged(ids, into):
+                yield from (h.Merged(index, task_id, into) for task_id in ids)
+            case c.MergeEnded(ids, into, _, is_executed):
+                yield from (h.MergeEnded(index, task_id, into, is_executed) for task_id in ids)
+                told.append(ids)  # the event Deleted may follow
             case _:
                 pass
 

@@ -10,6 +10,9 @@ remembers. ``--fault "a queue stays paused"`` extends these runs to executed key
 In these runs the ledger forgets dead and cancelled tasks after 1.5 s instead of 35 days, and some queues are paused
 for longer than that. No task may run again for that reason.
 
+Three of 19 seeds have tasks with rules for their values, and with ``--values`` all have. In most of these runs a
+node has so little room for the lines of values that they go to the store and come back all the time.
+
 Three of 17 seeds have remote workers, and ``--workers`` gives each run up to 1,000. They run the real agent and
 pools on machines with clocks of their own, and connect to any node. In most of these runs the nodes only
 coordinate. The faults whose names begin with ``remote:`` strike workers and their connections. A run ends only when

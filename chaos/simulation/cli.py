@@ -55,6 +55,9 @@ def simulate(
     limits: Annotated[
         bool, typer.Option("--limits", help="A queue with limits is kept busy in each run.")
     ] = False,
+    values: Annotated[
+        bool, typer.Option("--values", help="Each run has tasks with rules for their values (per).")
+    ] = False,
     members: Annotated[
         bool, typer.Option("--members", help="Nodes are added, replaced and removed during each run.")
     ] = False,
@@ -84,6 +87,7 @@ def simulate(
         long_lives=long_lives,
         members=members,
         limits=limits,
+        values=values,
         workers=workers,
     )
     jobs = jobs or usable_cores()

@@ -137,7 +137,7 @@ class _Site:
         self.logs = {name: _Connection(run) for name in world.first}
         world.log = run.programs
         cast(Any, world).log_of = self.logs.__getitem__
-        world.judge = world.limits = cast(Any, _Unwatched())
+        world.judge = world.limits = world.values = cast(Any, _Unwatched())
         world.effects, world.handlers, world.crashy = run.effects, (*HANDLERS, *WAITING), 0.0
         world.speaks = dict.fromkeys(world.machines, NEWEST)
         world.session_ms, world.margin_ms, world.heartbeat_ms = SESSIONS[0]

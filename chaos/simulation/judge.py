@@ -79,6 +79,8 @@ class Judge(RunRecord):
         self.expected_workers = ExpectedWorkers(self, self.lives)
         self.timetables = ExpectedFirings(self, late_ms, self.lives)
         self.retry_due_ms: dict[TaskId, int] = {}
+        self.on_decision: Callable[[h.Decision], None] = lambda _: None
+        """Called with each decision, before the task's life follows it."""
         self._log = log
         self._happened = happened
         self._lease_left_ms = lease_left_ms
@@ -246,6 +248,7 @@ class Judge(RunRecord):
                 self._ruled_by_person(decision)
             if isinstance(decision, h.Settled):
                 self._retried(decision, life, ledger.now_ms, delays.get((decision.id, decision.fence), 0))
+            self.on_decision(decision)
             wrong = len(life.wrong)
             life.on(decision)
             self.expected_losses.on(decision)
@@ -319,6 +322,10 @@ class Judge(RunRecord):
             self.violated(
                 12, f"{id_text(task_id)} starts, and a client was told that it is cancelled", task_id
             )
+        self.check_wait_is_over(task_id, latest_ms)
+
+    def check_wait_is_over(self, task_id: TaskId, latest_ms: int) -> None:
+        """Checks that a task which starts, or is merged, waits neither for other tasks nor for its time."""
         if wrong := self.expected_dependents.wrong(task_id):
             self.violated(DEPENDENTS, wrong, task_id)
         due_ms = self.expected_starts.earliest_ms(task_id)
@@ -370,7 +377,7 @@ class Judge(RunRecord):
                     life = self.lives.get(placed.id)
                     state = life.state if life is not None else LifeStage.NEW
                     elsewhere = self._log.find_parked(_ids(placed.id)) or self._stands_again(placed)
-                    if state not in TERMINAL and not elsewhere:
+                    if state not in (*TERMINAL, LifeStage.MERGED) and not elsewhere:
                         self.violated(6, f"{id_text(placed.id)} is dropped, and is {state.value}", placed.id)
                     self.reached.add("delayed tasks dropped")
 
@@ -391,7 +398,7 @@ class Judge(RunRecord):
     def _passed(self, placed: h.Placed) -> None:
         life = self.lives.get(placed.id)
         state = life.state if life is not None else LifeStage.NEW
-        if state in TERMINAL and state is not LifeStage.DEAD:
+        if state in (LifeStage.EXECUTED, LifeStage.CANCELLED, LifeStage.MERGED):
             return
         if state not in TERMINAL and self._log.delays.standing(LogPosition(placed.partition, placed.offset)):
             self.reached.add("delayed tasks kept")

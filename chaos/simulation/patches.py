@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import random
 from collections.abc import Iterator
 from typing import Any
 
@@ -35,9 +36,11 @@ from oncekeeper.chaos.simulation.machines.workers import (
 )
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
-from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.coordinator import value_shelf
+from oncekeeper.node.coordinator.messages import CoordinatorSettings, ValueSettings
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.node import Node
+from oncekeeper.raft.ledger import value_table
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings, LedgerState
 
@@ -79,6 +82,24 @@ def _library_clock() -> float:
     return float(current.loop.time())
 
 
+def _value_settings(draw: random.Random) -> ValueSettings:
+    """Returns the usual bounds for the lines of values, or such small ones that lines go to the store and come back
+    all the time."""
+    usual = ValueSettings()
+    if draw.random() < 0.25:
+        return usual
+    return ValueSettings(
+        tasks_max=draw.choice((1, 6, usual.tasks_max)),
+        line_tasks=draw.choice((1, 2, 4, usual.line_tasks)),
+        ready_max=draw.choice((1, 2, usual.ready_max)),
+        placed_max=draw.choice((1, 3, usual.placed_max)),
+        merging_max=draw.choice((2, usual.merging_max)),
+        sweep_rows=draw.choice((1, 3, usual.sweep_rows)),
+        sweep_ms=draw.choice((300, usual.sweep_ms, usual.sweep_ms)),
+        idle_ms=draw.choice((5, 100, usual.idle_ms)),
+    )
+
+
 @contextlib.contextmanager
 def patched(seed: int, options: RunOptions) -> Iterator[None]:
     """Installs the replacements for the time of a run."""
@@ -114,11 +135,19 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     places.append((oncekeeper.node.coordinator.delays, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
         places.append((oncekeeper.node.coordinator.delays, "RETRY_HAND_ON_MS", store_from_ms))
+    bounds: dict[str, Any] = {}
     if seed % 5 < 2:  # nodes read few tasks ahead, so that they leave tasks of a busy queue in the log
-        read_few = functools.partial(CoordinatorSettings, ready_max=READY_MAX)
+        bounds["ready_max"] = READY_MAX
         if options.has_partner(seed):
-            read_few = functools.partial(read_few, window_max=WINDOW_MAX)
-        places.append((oncekeeper.node.node, "CoordinatorSettings", read_few))
+            bounds["window_max"] = WINDOW_MAX
+    if options.has_values(seed):
+        draw = random.Random(f"bounds {seed}")
+        bounds["values"] = _value_settings(draw)
+        places.append((value_table, "UNCLAIMED_MAX", draw.choice((2, value_table.UNCLAIMED_MAX))))
+        places.append((value_shelf, "BITS", draw.choice((2, 1024))))
+    places.append(
+        (oncekeeper.node.node, "CoordinatorSettings", functools.partial(CoordinatorSettings, **bounds))
+    )
     # Dependents go to the store after this time, or nearly at once.
     places.append((oncekeeper.node.coordinator.dependents, "HERE_MS", (500, 50)[seed // 6 % 2]))
     if options.long_lives:

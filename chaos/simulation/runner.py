@@ -116,6 +116,8 @@ def replay_command(outcome: RunOutcome, options: RunOptions, plant: str) -> str:
         words.append("--members")
     if options.limits:
         words.append("--limits")
+    if options.values:
+        words.append("--values")
     if options.workers:
         words.append(f"--workers {options.workers}")
     if options.fault:

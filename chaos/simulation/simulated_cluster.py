@@ -35,6 +35,7 @@ from oncekeeper.chaos.simulation.run_record import Violation, error_text
 from oncekeeper.chaos.simulation.users.burster import Burster
 from oncekeeper.chaos.simulation.users.chain_submitter import ChainSubmitter
 from oncekeeper.chaos.simulation.users.clients import Clients, SimulatedUser
+from oncekeeper.chaos.simulation.users.customers import Customers
 from oncekeeper.chaos.simulation.users.flooder import Flooder
 from oncekeeper.chaos.simulation.users.key_giver import KeyGiver
 from oncekeeper.chaos.simulation.users.member_changer import MemberChanger
@@ -134,6 +135,8 @@ class SimulatedCluster:
         if (self.seed % 11 in (7, 9) and not world.options.long_lives) or world.options.writer:
             clients.writer = SimulatedWriter(world, clients.loop, self.seed)
             people.append(SharingPrograms(clients, clients.writer))
+        if world.options.has_values(self.seed):
+            people.append(Customers(clients, self.seed))
         if has_partner := world.options.has_partner(self.seed):
             people.append(Partner(clients, self.seed))
         # A run with a partner needs the chain submitter, which also cancels the partner's blocked dependents.
@@ -311,6 +314,7 @@ class SimulatedCluster:
                 judge.violated(10, f"the ledger of {name} contradicts itself: {error}")
                 return
             judge.timetables.compare(name, ledger)
+            self.world.values.check_places(name, ledger.values.places)
             if self.world.options.long_lives:
                 continue  # the ledger has forgotten tasks, so its counters are lower
             counts = ledger.counts()
@@ -325,7 +329,7 @@ class SimulatedCluster:
         for task_id, life in judge.lives.items():
             count = self.world.effects[task_id]
             unseen = life.state is LifeStage.EXECUTED and count == 0 and life.by != "policy:skip"
-            if unseen and task_id in judge.history.submitted:
+            if unseen and life.into is None and task_id in judge.history.submitted:
                 judge.violated(2, f"{id_text(task_id)} is executed, and never took effect", task_id)
 
         if not self.world.lost_ids:  # otherwise the backup may lack what a handler submitted

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 
 from oncekeeper.declarations.limits import QueueLimit
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.worker.messages import HandlerInfo, Work
 
 OTHER_QUEUE = "letters"
@@ -42,8 +44,21 @@ PARTNER_HANDLERS = (
     _handler(HOURLY, "io", "check"),
 )
 """These handlers exist only in runs with a limited queue (chaos/simulation/users/partner.py)."""
-POLICY = {info.name: info.on_doubt for info in (*HANDLERS, *PARTNER_HANDLERS)}
-RETRIES = {info.name: info.retries for info in (*HANDLERS, *PARTNER_HANDLERS)}
+VALUE_HANDLERS = (
+    _handler("debit", "cpu", "check", retries=1),
+    _handler("credit", "io", "hold", retries=1),
+    _handler("export", "io", "rerun", retries=1),
+    _handler("ping", "io", "check", retries=1),
+    _handler("report", "io", "check", retries=1),
+    _handler("index", "io", "check", retries=1),
+    _handler("refresh", "io", "rerun", retries=1),
+    _handler("save", "io", "check", retries=1),
+)
+"""These handlers have rules for values. Only chaos/simulation/users/customers.py submits their tasks."""
+VALUE_NAMES = frozenset(info.name for info in VALUE_HANDLERS)
+HOUR_MS = 3_600_000
+POLICY = {info.name: info.on_doubt for info in (*HANDLERS, *PARTNER_HANDLERS, *VALUE_HANDLERS)}
+RETRIES = {info.name: info.retries for info in (*HANDLERS, *PARTNER_HANDLERS, *VALUE_HANDLERS)}
 CODED = "count"
 """The handler for which the code may declare a schedule."""
 EVERY_MS = (300, 700, 1100, 1900)
@@ -86,6 +101,48 @@ def overlap_of(when: str, catch_up: str) -> str:
     return "skip" if is_short and catch_up != "all" else "allow"
 
 
+def with_values(handlers: tuple[HandlerInfo, ...], seed: int) -> tuple[HandlerInfo, ...]:
+    """Returns the handlers, and a few more that have rules for values."""
+    draw = random.Random(f"rules {seed}")
+
+    def some_rate(share: float) -> dict[str, Any]:
+        rate = {"starts": draw.choice((2, 3, 5)), "window_ms": draw.choice((150, 300))}
+        return rate if draw.random() < share else {}
+
+    def some_limits() -> dict[str, Any]:
+        return {"concurrency": draw.choice((0, 1)), **some_rate(0.2)}
+
+    def ordered(per: str) -> ValueRule:
+        return ValueRule(per, ordered="account", if_dead=draw.choice(("wait", "run")), **some_rate(0.1))
+
+    debounce_ms = draw.choice((40, 150, 400))
+    groups = (
+        {"debit": ordered("customer")},
+        {"debit": ordered("customer"), "credit": ordered("payee.id")},
+        {"debit": ordered("customer"), "credit": ordered("payee.id")},
+        {"export": ValueRule("customer", concurrency=draw.choice((1, 2)), **some_rate(0.3))},
+        {"ping": ValueRule("customer", **some_rate(1.0))},
+        {"report": ValueRule("customer", starts=2, window_ms=HOUR_MS)},
+        {"index": ValueRule("customer", unique="waiting", **some_limits())},
+        {"refresh": ValueRule("customer", unique="unfinished", **some_rate(0.2))},
+        {
+            "save": ValueRule(
+                "customer", debounce_ms=debounce_ms, debounce_max_ms=3 * debounce_ms, **some_limits()
+            )
+        },
+    )
+    rules = {
+        name: rule for group in draw.sample(groups, draw.choice((1, 2, 3))) for name, rule in group.items()
+    }
+    # In some runs a handler also has a limit for all values together.
+    shared = {"queues": handlers[0].queues, "concurrency": draw.choice((0, 0, 0, 2))}
+    return handlers + tuple(
+        msgspec.structs.replace(info, per=rules[info.name].text, **shared)
+        for info in VALUE_HANDLERS
+        if info.name in rules
+    )
+
+
 def with_schedule(handlers: tuple[HandlerInfo, ...], draw: random.Random) -> tuple[HandlerInfo, ...]:
     """Returns the handlers of a version of the application that declares a schedule."""
     when, catch_up = f"every {draw.choice(EVERY_MS)}ms", draw.choice(CATCH_UPS)
@@ -121,6 +178,9 @@ def plan(
     if work.handler in ("crunch", "wire") and takes_long:
         before = 2.5 + 3.0 * draw.random()  # longer than the rest of the session
     raises = work.handler == "bad" or (work.handler in ("mail", "quote") and draw.random() < 0.15)
+    if work.handler in VALUE_NAMES:
+        before *= draw.choice((1, 10, 40))  # often long enough for further submits of the value to come
+        raises = draw.random() < (0.2 if work.attempt == 1 else 0.5)
     crash = ""
     # Tasks about which a person must decide crash more often than others, and even more often after the first
     # ruling.

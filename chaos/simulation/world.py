@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL
 from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
+from oncekeeper.chaos.simulation.expected_values import ExpectedValues
 from oncekeeper.chaos.simulation.judge import Judge
 from oncekeeper.chaos.simulation.machines.links import Links
 from oncekeeper.chaos.simulation.machines.loop import Actor, ProcessLoop, Scheduler, SimulatedClock
@@ -26,6 +27,7 @@ from oncekeeper.chaos.simulation.workload import (
     with_limits,
     with_partner,
     with_schedule,
+    with_values,
 )
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.memory import MemoryLog
@@ -98,6 +100,9 @@ class RunOptions:
     writer: bool = False
     """Single tasks go through the shared writer. Without this option that happens in two of eleven seeds."""
 
+    values: bool = False
+    """Tasks with rules for their values are submitted. Without this option that happens in three of 19 seeds."""
+
     workers: int = 0
     """The number of remote workers. Without this option, three of 17 seeds have one to three."""
 
@@ -108,6 +113,10 @@ class RunOptions:
     def has_partner(self, seed: int) -> bool:
         """Whether the run has the limited queue of chaos/simulation/users/partner.py."""
         return self.limits or (seed % 24 == 6 and not self.upgrade and not self.long_lives)
+
+    def has_values(self, seed: int) -> bool:
+        """Whether the run has the client in chaos/simulation/users/customers.py."""
+        return self.values or (seed % 19 >= 16 and not self.long_lives)
 
     def upgrades(self, seed: int) -> bool:
         """Whether the nodes start with an older release, and get the new one during the run.
@@ -226,7 +235,10 @@ class World:
             self.handlers = with_partner(seed)
         elif seed % 2 == 0 and not self.upgrades and not options.long_lives:  # older releases know no limits
             self.handlers = with_limits(seed)
+        if options.has_values(seed):
+            self.handlers = with_values(self.handlers, seed)
         self.limits = ExpectedLimits(self.judge, self.handlers)
+        self.values = ExpectedValues(self.judge, self.limits, self.latest_ms)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
         """Calls the handlers, in runs in which handlers submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}
@@ -287,10 +299,14 @@ class World:
 
     # --- what handlers do ---------------------------------------------------------------------------------------
 
+    def latest_ms(self) -> int:
+        """Returns the latest time that any node's clock has shown. One node may find that a task is due, and then
+        give its partition to another."""
+        return max(clock.wall_peak_ms() for clock in self.clocks.values())
+
     def started(self, node: str, work: Work, task_id: TaskId) -> None:
-        # Another node may have found that the task is due, and then given its partition to this one.
-        latest_ms = max(clock.wall_peak_ms() for clock in self.clocks.values())
-        self.judge.started(node, work, task_id, latest_ms)
+        self.judge.started(node, work, task_id, self.latest_ms())
+        self.values.started(task_id)
         self.judge.expected_losses.started(work, task_id)
         if node in self.served:  # clients submit nothing to its queue
             text = f"{id_text(task_id)} starts on {node}, which does not serve its queue"
@@ -302,6 +318,7 @@ class World:
     def effect(self, node: str, work: Work, task_id: TaskId, pid: int) -> None:
         self.effects[task_id] += 1
         self.judge.effect(node, work, task_id, pid)
+        self.values.took_effect(task_id)
         self.happened("effect" if node in self.clocks else "remote effect", node, work)
 
     def check(self, task_id: TaskId, fence: int) -> Ended:

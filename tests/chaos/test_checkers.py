@@ -405,6 +405,32 @@ def test_what_is_revived_twice_held_back_or_cancelled_and_revived_is_no_violatio
     assert wrong(history) == {}
 
 
+def test_a_settlement_may_be_repeated_after_its_session_has_ended() -> None:
+    history = good()
+    history.sessions.append(h.SessionChanged(21, 102, "n2", 1, "left", 10 * S))
+    history.decisions.append(h.Settled(22, 6, 17, Result.DEAD, 11 * S))
+    again = h.Operation("n2/2", 9, "SETTLE", 6, 102, 11 * S, 11 * S, 17, Result.DEAD, Outcome.SETTLED, 22)
+    history.operations.append(again)
+    assert wrong(history) == {}
+
+
+def with_merged_task(into: int, is_executed: bool) -> History:
+    """Task 7 is merged into another one, and ends in the entry in which task 3 is executed and task 6 dies."""
+    history = good()
+    history.submit([7], "check", t_ns=S)
+    history.decisions += [h.Merged(10, 7, into, 2 * S), h.MergeEnded(18, 7, into, is_executed, 8 * S)]
+    history.decisions.sort(key=lambda each: each.index)
+    history.counted = None
+    return history
+
+
+def test_a_merged_task_needs_no_effect_but_must_end_like_the_task_that_stands_for_it() -> None:
+    assert wrong(with_merged_task(3, is_executed=True)) == wrong(with_merged_task(6, is_executed=False)) == {}
+    for into, is_executed in ((6, True), (3, False), (1, True)):
+        found = checkers.violations(with_merged_task(into, is_executed))
+        assert list(found) == ["merged_tasks_end_with_the_task_that_stands_for_them"]
+
+
 LEASE = LEASES_FROM + 1
 
 

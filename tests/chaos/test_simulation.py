@@ -20,6 +20,7 @@ from oncekeeper.chaos.invariants.positions import positions_never_go_back
 from oncekeeper.chaos.simulation.machines.node_log import _Writer
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.runner import find_plant, run_one
 from oncekeeper.chaos.simulation.simulated_cluster import SimulatedCluster, run_seed
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
@@ -41,11 +42,13 @@ FIRST = {
     "bloom-is-proof": 1,
     "catch-up-always": 1,
     "catching-up-is-enough": 3,
+    "claim-without-its-place": 0,
     "check-not-asked": 29,
     "children-ignored": 6,
     "children-not-listed": 6,
     "claimed-so-started": 1,
     "copied-journals-believed": 14,
+    "debounce-keeps-the-first": 1,
     "due-time-ignored": 8,
     "failed-handler-submits": 1,
     "failed-sync-forgiven": 1,
@@ -63,6 +66,7 @@ FIRST = {
     "removed-still-votes": 50,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,
+    "stored-line-overtaken": 1,
     "sweeper-drops-first": 1,
     "testimony-twice": 10,
     "writer-knows-too-much": 5,
@@ -86,7 +90,7 @@ COSTLY = {
     "slow-line-takes-all-room",
     "stale-sweep",
     "waiting-holds-the-position",
-}
+} | {plant.name for plant in PLANTS_IN_VALUES} - FIRST.keys()
 """They take long runs, or many seeds. Only `make nightly` puts them in."""
 
 

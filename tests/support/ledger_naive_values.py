@@ -121,7 +121,7 @@ class NaiveValues(NaiveLedger):
         said = super().claim(command, each)
         if self.ids.get(each) == before:
             return said
-        if place is None or 0 < place.rule.at_once <= running or 0 < place.rule.starts <= started:
+        if place is None or self.must_wait(each, place.rule, running, started):
             del self.ids[each]
             self.ids |= {each: before} if before else {}
             return Outcome.LIMITED, 0, 0
@@ -131,6 +131,11 @@ class NaiveValues(NaiveLedger):
             )
         place.is_open &= place.rule.unique == "unfinished"
         return said
+
+    def must_wait(self, each: TaskId, rule: ValueRule, running: int, started: int) -> bool:
+        first = next(other for other, place in self.places.items() if place.key == self.places[each].key)
+        is_behind = bool(rule.debounce_ms) and first != each
+        return is_behind or 0 < rule.at_once <= running or 0 < rule.starts <= started
 
     def settle(self, session: int, settlement: Settlement, each: TaskId) -> Said:
         before = self.ids.get(each)

@@ -64,6 +64,7 @@ class Scheduler:
         """A digest of all events, with their times and processes."""
         self._heap: list[tuple[float, float, int, Actor, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
+        self._is_cleared = False
 
     def at(self, when: float, actor: Actor, act: Callable[..., None], *args: Any) -> None:
         self._sequence += 1
@@ -77,7 +78,8 @@ class Scheduler:
     def run(self, until: float) -> None:
         """Runs all events before ``until``, or until an event deletes all others."""
         heap, pop, push = self._heap, heapq.heappop, heapq.heappush
-        while heap and heap[0][0] < until:
+        self._is_cleared = False
+        while heap and heap[0][0] < until and not self._is_cleared:
             when, asked, sequence, actor, act, args = pop(heap)
             if actor.dead:
                 continue
@@ -91,6 +93,7 @@ class Scheduler:
 
     def clear(self) -> None:
         self._heap.clear()
+        self._is_cleared = True  # the present event may still schedule others
 
 
 class SimulatedTimer:

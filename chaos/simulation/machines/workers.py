@@ -242,6 +242,7 @@ class SimulatedWorker(MachineProcess):
     def _left(self, work: Work, task_id: TaskId) -> None:
         self._started.discard(task_id)
         self.machine.world.judge.expected_workers.returned(task_id)
+        self.machine.world.values.ended(task_id)
         self._inside[work.queue, work.handler] -= 1
         self.machine.world.limits.ended(work.queue, work.handler)
 
@@ -261,6 +262,7 @@ class SimulatedWorker(MachineProcess):
             self.machine.world.judge.expected_losses.excuse(task_id)
         for task_id in self._started:
             self.machine.world.judge.expected_workers.cut_short(task_id)
+            self.machine.world.values.ended(task_id)
         self._started.clear()
 
     def _check(self, job: Job, position: int) -> Iterator[float]:

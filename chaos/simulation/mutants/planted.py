@@ -20,6 +20,7 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
 )
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
+from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
 from oncekeeper.dedup.pasts import Past
@@ -645,5 +646,6 @@ PLANTS = (
         edit(Recovery, "_begin_generation", "await self._outwait_workers()", "pass"),
         {"fault": QUICK_RESTORE},
     ),
+    *PLANTS_IN_VALUES,
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}

@@ -205,10 +205,7 @@ class Clients:
                 await self._pause()
             else:
                 await self._read()
-        if self._may_pause_late:
-            # A request without an answer may still take effect later, when a suspended node continues. Wait until
-            # that is impossible.
-            await asyncio.sleep(max(0.0, world.healed_s + 1.6 - world.scheduler.now))
+        await self.await_late_pauses()
         await self.resume()
         self.busy -= 1
 
@@ -360,6 +357,12 @@ class Clients:
             self._may_pause_late |= not error.surely_not
             return False
         return True
+
+    async def await_late_pauses(self) -> None:
+        """A pause without an answer may still take effect later, when a suspended node continues. Waits until that
+        is impossible."""
+        if self._may_pause_late:
+            await asyncio.sleep(max(0.0, self.world.healed_s + 1.6 - self.world.scheduler.now))
 
     async def resume(self, queue: str = "default") -> None:
         while True:

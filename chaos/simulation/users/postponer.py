@@ -54,7 +54,7 @@ class Postponer:
             elif choice < 0.5 and task_id not in self.expected.far:
                 await self._cancel(task_id)
                 await self.clients.revive(task_id)
-                await self._reschedule(task_id, self._now_ms() + 3000)
+                await self.reschedule(task_id, self._now_ms() + 3000)
             elif choice < 0.8:
                 await self._move(task_id)
             elif choice < 0.9:
@@ -67,7 +67,7 @@ class Postponer:
         again: they must run by themselves."""
         for task_id in self.expected.far:
             while not self._has_ended(task_id) and not self._is_soon(task_id):
-                if await self._reschedule(task_id, self._now_ms() + 100) == NO_SUCH:
+                if await self.reschedule(task_id, self._now_ms() + 100) == NO_SUCH:
                     break
                 life = self.world.judge.lives.get(task_id)
                 if life is not None and life.state is LifeStage.SUSPECT:
@@ -126,10 +126,10 @@ class Postponer:
             return
         await self._submit()
         for task_id in self._soon[-3:]:
-            await self._reschedule(task_id, self._now_ms() + draw.choice((50, 100, 200)))
+            await self.reschedule(task_id, self._now_ms() + draw.choice((50, 100, 200)))
         await asyncio.sleep(0.3 + 0.2 * draw.random())
         for task_id in self._soon[-3:]:
-            await self._reschedule(task_id, self._now_ms() + draw.choice((900, 1500)))
+            await self.reschedule(task_id, self._now_ms() + draw.choice((900, 1500)))
         await clients.resume()
 
     async def _move(self, task_id: TaskId) -> None:
@@ -138,9 +138,9 @@ class Postponer:
         ahead_ms = draw.choice((-500, 50, 400, 900, 2000))
         if task_id in self.expected.far and draw.random() < 0.4:
             ahead_ms = FAR_MS // draw.choice((1, 2, 4))
-        await self._reschedule(task_id, self._now_ms() + ahead_ms)
+        await self.reschedule(task_id, self._now_ms() + ahead_ms)
 
-    async def _reschedule(self, task_id: TaskId, due_ms: int) -> str:
+    async def reschedule(self, task_id: TaskId, due_ms: int) -> str:
         judge = self.world.judge
 
         number = self.expected.asked(task_id, due_ms)

@@ -1,0 +1,213 @@
+"""Checks the rules for values (``per``), from what clients were told and from the starts and ends of handlers.
+
+It knows nothing of lines and places, and takes each task's value from the client, not from the product's keys.
+
+- Limits (invariant 16). No value has more running tasks, or more starts in a window, than its rule allows.
+- Order (20). If a task was acknowledged before another was submitted, it does not start after the other. Nothing
+  starts between two attempts of a task, or while a dead letter holds back the value.
+- Merges (21). If a submit counts as executed, then a run of its value has begun after the submit, and taken effect.
+  With ``unique="unfinished"`` the run may be older, if its task had not ended before the submit. With ``debounce``
+  the run has arguments that are not older, and has not begun too early, and no run with older arguments follows.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
+from oncekeeper.chaos.recording import events as h
+from oncekeeper.chaos.simulation.expected_limits import ExpectedLimits
+from oncekeeper.chaos.simulation.judge import Judge
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.message.envelope import TaskBatch
+
+ORDER: Final = 20
+MERGES: Final = 21
+
+
+@dataclass(eq=False)
+class ValueTask:
+    """A submitted task. ``called``, ``acknowledged`` and the like are moments: they count the events of the run."""
+
+    id: TaskId
+    batch: TaskBatch
+    rule: ValueRule
+    line: str
+    """The value, with its order or handler."""
+    scopes: tuple[str, ...]
+    called: int
+    position: int  # in its batch
+    acknowledged: float = math.inf
+    starts: list[int] = field(default_factory=list)
+    effective_start: int = 0  # of the last attempt that took effect
+    decided: int = 0  # when the ledger last decided about it
+    has_turn: bool = False
+    """Whether it has started, and was not retried by a person since it gave up its turn."""
+    was_revived: bool = False
+    has_left_line: bool = False
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether it joined its line with its submit, and has never left it."""
+        batch = self.batch
+        return bool(batch.per) and not (batch.due_ms or batch.after or self.has_left_line)
+
+    def precedes(self, other: ValueTask) -> bool:
+        if not (self.is_plain and other.batch.per):
+            return False
+        return (
+            self.position < other.position if self.batch is other.batch else self.acknowledged < other.called
+        )
+
+
+class ExpectedValues:
+    def __init__(self, judge: Judge, limits: ExpectedLimits, latest_ms: Callable[[], int]) -> None:
+        """``latest_ms`` returns the latest time that any node's clock has shown."""
+        self._judge = judge
+        self._limits = limits
+        self._latest_ms = latest_ms
+        self._moments = itertools.count(1)
+        self.tasks: dict[TaskId, ValueTask] = {}
+        self._lines: dict[str, list[ValueTask]] = defaultdict(list)
+        judge.on_decision = self._on
+
+    def state(self, task: ValueTask) -> LifeStage:
+        life = self._judge.lives.get(task.id)
+        return LifeStage.NEW if life is None else life.state
+
+    def holds_back(self, task: ValueTask) -> bool:
+        """Whether the task is a dead letter for which the other tasks of its value must wait."""
+        return bool(task.rule.ordered) and task.rule.if_dead == "wait" and self.state(task) is LifeStage.DEAD
+
+    # --- clients ------------------------------------------------------------------------------------------------
+
+    def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> None:
+        called = next(self._moments)
+        for position, (task_id, value) in enumerate(zip(batch.ids, values, strict=True)):
+            line, rated = f"{rule.ordered or batch.handler} {value}", f"value {value} of {batch.handler}"
+            self._limits.add(line, concurrency=1 if rule.ordered or rule.debounce_ms else rule.concurrency)
+            self._limits.add(rated, starts=rule.starts, window_ms=rule.window_ms)
+            task = self.tasks[task_id] = ValueTask(
+                task_id, batch, rule, line, (line, rated), called, position
+            )
+            self._lines[line].append(task)
+            self._judge.note("client", "VALUE", task_id, f"{line}{'' if batch.per else ', without a mark'}")
+
+    def acknowledged(self, batch: TaskBatch) -> None:
+        now = next(self._moments)
+        for task_id in batch.ids:
+            self.tasks[task_id].acknowledged = now
+
+    def restored(self) -> None:
+        """The cluster was restored from a backup. It puts all waiting tasks in doubt, and they lose their order."""
+        for task in self.tasks.values():
+            task.has_left_line = True
+
+    # --- handlers -----------------------------------------------------------------------------------------------
+
+    def started(self, task_id: TaskId) -> None:
+        if (task := self.tasks.get(task_id)) is None:
+            return
+        line = self._lines[task.line]
+        others = [each for each in line if each is not task and each.starts]
+        if task.rule.ordered:
+            self._check_order(task, others)
+        if task.rule.unique == "unfinished":
+            self._check_is_alone(task, others)
+        if task.rule.debounce_ms and not task.was_revived:
+            self._check_burst_is_over(task, line)
+            for other in others:
+                if _is_older(task, other) and task.batch.per and other.batch.per:
+                    self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
+        self._limits.enter(task.scopes, *(each.id for each in others[-3:]), task_id)
+        task.starts.append(next(self._moments))
+        task.has_turn = True
+
+    def took_effect(self, task_id: TaskId) -> None:
+        if (task := self.tasks.get(task_id)) is not None:
+            task.effective_start = task.starts[-1]
+
+    def ended(self, task_id: TaskId) -> None:
+        """The handler has returned, or the process in which it ran has died."""
+        if (task := self.tasks.get(task_id)) is not None:
+            self._limits.leave(task.scopes)
+
+    def _check_order(self, task: ValueTask, started: list[ValueTask]) -> None:
+        for other in started:
+            if task.precedes(other):
+                self._violated(ORDER, task, "starts after {}, which was submitted later", other)
+            elif task.has_turn and other.starts[-1] > task.starts[-1]:
+                self._violated(ORDER, task, "starts again, and {} has started in between", other)
+            elif self.holds_back(other):
+                self._violated(ORDER, task, "starts, although {} is a dead letter that holds it back", other)
+            elif other.precedes(task):
+                self._judge.reached.add(f"in order after one that is {self.state(other).value}")
+
+    def _check_is_alone(self, task: ValueTask, started: list[ValueTask]) -> None:
+        for other in started:
+            if self.state(other) not in TERMINAL and not (task.was_revived or other.was_revived):
+                self._violated(MERGES, task, "starts, although {} is unfinished", other)
+
+    def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:
+        rule = task.rule
+        burst = [each for each in line if each is task or self.state(each) is LifeStage.MERGED]
+        first_ms = min(each.batch.submitted_ms for each in burst)
+        due_ms = min(task.batch.submitted_ms + rule.debounce_ms, first_ms + rule.debounce_max_ms)
+        if (early_ms := due_ms - self._latest_ms()) > 0:
+            self._violated(MERGES, task, f"starts {early_ms} ms before its debounce is over")
+
+    # --- how tasks end ------------------------------------------------------------------------------------------
+
+    def _on(self, decision: h.Decision) -> None:
+        if (task := self.tasks.get(decision.id)) is None:
+            return
+        task.decided = next(self._moments)
+        if isinstance(decision, h.Revived) and self.state(task) in TERMINAL:
+            task.was_revived = True
+            if not self.holds_back(task):
+                task.has_left_line, task.has_turn = True, False
+        elif isinstance(decision, h.Merged):
+            self._judge.check_wait_is_over(task.id, self._latest_ms())
+        elif isinstance(decision, h.MergeEnded) and decision.is_executed:
+            self._check_not_swallowed(task)
+
+    def _check_not_swallowed(self, task: ValueTask) -> None:
+        rule, runs = task.rule, [each for each in self._lines[task.line] if each.effective_start]
+        if not rule.merges:
+            self._violated(MERGES, task, "is executed without a run, and its handler merges nothing")
+        elif rule.unique == "unfinished":
+            # A task ends when its handle says so, which is some time after its handler has returned.
+            if not any(each.decided > task.called or self.state(each) not in TERMINAL for each in runs):
+                self._violated(MERGES, task, "is executed, and all runs had ended before its submit")
+        elif not (later := [each for each in runs if each.effective_start > task.called]):
+            self._violated(MERGES, task, "is executed, and no run has begun after its submit", *runs[-1:])
+        elif rule.debounce_ms and all(_is_older(each, task) for each in later):
+            self._violated(MERGES, task, "is executed by {}, whose arguments are older", later[-1])
+        self._judge.reached.add(f"merged: {rule.unique or 'debounce'}")
+
+    def check_places(self, node: str, holders: Iterable[TaskId]) -> None:
+        """Checks after the run that the ledger keeps nothing for a value whose tasks have all ended (13)."""
+        for task in (self.tasks[each] for each in holders):
+            if self.state(task) in TERMINAL and not self.holds_back(task):
+                self._violated(13, task, f"has ended, and still has a place in the ledger of {node}")
+
+    def _violated(self, invariant: int, task: ValueTask, text: str, *others: ValueTask) -> None:
+        """``text`` may have a ``{}`` for the id of each of the others."""
+        ids = [each.id for each in others]
+        what = f"{id_text(task.id)} ({task.line}) {text.format(*map(id_text, ids))}"
+        self._judge.violated(invariant, what, task.id, *ids)
+
+
+def _is_older(task: ValueTask, other: ValueTask) -> bool:
+    """Whether ``task`` surely has older arguments. Without marks, only the times of the submits can tell that."""
+    if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
+        return False
+    if task.batch.per and other.batch.per:
+        return task.precedes(other)
+    return task.acknowledged < other.called and task.batch.submitted_ms < other.batch.submitted_ms

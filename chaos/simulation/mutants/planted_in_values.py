@@ -1,0 +1,111 @@
+"""Planted bugs (chaos/simulation/mutants/planted.py) in the rules for values: in the ledger, and in the
+coordinator."""
+
+from __future__ import annotations
+
+from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit
+from oncekeeper.node.coordinator.admissions import Admitting
+from oncekeeper.node.coordinator.claimer import Claimer
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.lanes import Lanes
+from oncekeeper.node.coordinator.value_line import ValueLine
+from oncekeeper.node.coordinator.value_lines import ValueLines
+from oncekeeper.raft.ledger import value_table, values
+from oncekeeper.raft.ledger.recent_starts import RecentStarts
+from oncekeeper.raft.ledger.value_table import ValueTable
+
+
+def _plant(name: str, what: str, put_in: PutIn) -> Plant:
+    return Plant(name, what, put_in, {"values": True})
+
+
+_IN_LEDGER = (
+    _plant(
+        "retry-loses-its-turn",
+        "an ordered task gives up its place when it fails",
+        edit(value_table, "_keeps_place", "if rule.ordered or rule.merges:", "if rule.merges:"),
+    ),
+    _plant(
+        "dead-holds-nothing-back",
+        'a dead letter gives up its place, also with if_dead="wait"',
+        edit(value_table, "_keeps_place", 'rule.if_dead == "wait"', "False"),
+    ),
+    _plant(
+        "dead-always-holds-back",
+        'a dead letter keeps its place, also with if_dead="run"',
+        edit(value_table, "_keeps_place", 'rule.if_dead == "wait"', "True"),
+    ),
+    _plant(
+        "one-more-of-a-value",
+        "a claim is granted although as many tasks of its value run as may",
+        edit(ValueTable, "wait_ms", "rule.at_once <= value.running", "rule.at_once < value.running"),
+    ),
+    _plant(
+        "starts-of-values-forgotten",
+        "a start counts for the rate of its value only for two steps of ledger time",
+        edit(RecentStarts, "tick", " + window_ms + groups[0].within_ms", ""),
+    ),
+    _plant(
+        "merged-into-a-running-task",
+        "a submit is merged into a task that has started already",
+        edit(ValueTable, "_claim", 'place.rule.unique != "unfinished"', "False"),
+    ),
+    _plant(
+        "unfinished-is-waiting",
+        'unique="unfinished" merges only until the task starts',
+        edit(ValueTable, "_claim", 'place.rule.unique != "unfinished"', "True"),
+    ),
+    _plant(
+        "debounce-keeps-the-first",
+        "a debounced task is never replaced by a newer one",
+        edit(values, "_merge", "and is_newer", "and False"),
+    ),
+    _plant(
+        "debounce-overtakes-a-retry",
+        "a debounced task starts while the one before it waits for a retry",
+        edit(ValueTable, "wait_ms", "if rule.debounce_ms:", "if False:"),
+    ),
+)
+_IN_COORDINATOR = (
+    _plant(
+        "stored-line-overtaken",
+        "a node that opens a line does not look for its earlier tasks in the store",
+        edit(ValueLines, "_line", "UNKNOWN if may_be_stored", "UNKNOWN if False"),
+    ),
+    _plant(
+        "stored-tail-forgotten",
+        "a line goes on with new tasks, although some before them have gone to the store",
+        edit(ValueLine, "missed", "min(self.known_to, offset)", "self.known_to"),
+    ),
+    _plant(
+        "rule-only-from-the-mark",
+        "a node ignores its handler's rule if the message has no mark",
+        edit(Lanes, "rule_of", "piece.batch.per if info is None else info.per", "piece.batch.per"),
+    ),
+    _plant(
+        "claim-without-its-place",
+        "a claim does not say that its tasks have a rule, so the ledger does not count their starts",
+        edit(Claimer, "_propose", "claiming.needs_place", "False"),
+    ),
+    _plant(
+        "one-value-for-a-submit",
+        "all tasks of a submit get the value of the first one",
+        edit(ValueLines, "enter", "piece.bodies)", "piece.bodies[:1] * piece.count)"),
+    ),
+    _plant(
+        "offsets-left-out",
+        "a node does not tell the ledger which of two debounced tasks is newer",
+        edit(Admitting, "command", "[offset for piece", "[0 for piece"),
+    ),
+    _plant(
+        "debounce-not-awaited",
+        "a debounced task starts as soon as it has a place",
+        edit(Intake, "_line_up_placed", "place.due_ms - wall_ms", "0"),
+    ),
+    _plant(
+        "stored-lines-not-found",
+        "the new owner of a partition does not look for lines in the store",
+        edit(ValueLines, "found", "if shelf_of(number) not in owned.shelves:", "if False:"),
+    ),
+)
+PLANTS_IN_VALUES = (*_IN_LEDGER, *_IN_COORDINATOR)

@@ -1,0 +1,192 @@
+"""A client whose tasks have rules for their values (``per``), together with keys, delays, ``after``, priorities,
+several queues, cancels and retries. Some of its tasks lack the mark, as those of other producers do.
+
+Some tasks do not end by themselves: those behind a dead letter that holds back its account, and those beyond an
+hourly rate. All other tasks must end nevertheless. Only then does this client retry or close the dead letters, and
+cancel what waits for the rate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from random import Random
+
+import msgspec
+
+from oncekeeper.chaos.invariants.task_life import LifeStage
+from oncekeeper.chaos.simulation.expected_values import ValueTask
+from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
+from oncekeeper.chaos.simulation.users.postponer import Postponer
+from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE
+from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import ApiError
+from oncekeeper.node.operations.close import decide
+from oncekeeper.raft.ledger import commands as c
+
+LOOK_S = 0.2
+TASKS = (12, 25, 45)
+"""About this many tasks are submitted. Each run uses one of these numbers."""
+QUEUE = "accounts"
+
+
+class Customers:
+    quiet = True  # it causes no new tasks after its work has ended
+
+    def __init__(self, clients: Clients, seed: int) -> None:
+        self.clients = clients
+        world = self.world = clients.world
+        self.expected = world.values
+        # Its own random numbers, so that no other user draws the same ids.
+        draw = self.random = Random(f"customers {seed}")
+        self._rules = {info.name: rule for info in world.handlers if (rule := parse_rule(info.per))}
+        self._values = draw.choice((1, 2, 3, 8))
+        self._unmarked = draw.choice((0.0, 0.0, 0.2, 0.6))
+        self._waiting = draw.choice((0.0, 0.15, 0.4))
+        self._tasks_max = draw.choice(TASKS)
+        self._queues = draw.choice((("default",), ("default", QUEUE)))
+        if world.options.has_partner(seed):
+            self._queues += (PARTNER_QUEUE,)
+        self._postponer = Postponer(clients)
+        self._stored: list[TaskBatch] = []
+        self._keys = 0
+
+    async def work(self) -> None:
+        await asyncio.gather(self._submit_all(), self._submit_all(), self._interfere())
+
+    @property
+    def _is_working(self) -> bool:
+        return self.world.scheduler.now < self.world.healed_s - 0.5
+
+    async def _submit_all(self) -> None:
+        draw = self.random
+        pause_s = 16 * self.world.healed_s / self._tasks_max
+        while self._is_working and len(self.expected.tasks) < self._tasks_max:
+            await self._submit()
+            await asyncio.sleep(draw.choice((0.0, 0.0, 0.05, pause_s)) * draw.random())
+
+    async def _submit(self) -> None:
+        draw, judge = self.random, self.world.judge
+        handler, queue = draw.choice(sorted(self._rules)), draw.choice(self._queues)
+        rule, count = self._rules[handler], draw.choice((1, 1, 1, 1, 2, 3, 7))
+        values = [draw.randrange(self._values) for _ in range(count)]
+        ids, keys = await self._ids(queue, count)
+        now_ms = self.clients.loop.clock.wall_ms()
+        after = Ids()
+        # The ledger must not forget a task that another one waits for.
+        if self._stored and draw.random() < self._waiting / 2 and not self.world.options.long_lives:
+            after = draw.choice(self._stored[-3:]).ids
+        due_ms = now_ms + draw.randrange(30, 900) if draw.random() < self._waiting else 0
+        batch = TaskBatch(
+            queue=queue,
+            handler=handler,
+            ids=ids,
+            keys=keys,
+            bodies=tuple(
+                msgspec.json.encode({"customer": each, "payee": {"id": str(each)}}) for each in values
+            ),
+            submitted_ms=now_ms,
+            due_ms=due_ms,
+            then="enqueue" if due_ms % 3 == 1 else "",
+            after=after,
+            if_fails=draw.choice(("cancel", "run")) if after else "",
+            per="" if draw.random() < self._unmarked else rule.text,
+        )
+        self.expected.submitting(batch, rule, values)
+        judge.expected_dependents.submitted(batch)
+        await self.clients.append(batch)
+        if judge.history.submitted[next(iter(ids))].acknowledged:
+            self.expected.acknowledged(batch)
+            self._stored.append(batch)
+
+    async def _ids(self, queue: str, count: int) -> tuple[Ids, tuple[str, ...]]:
+        """Returns the ids for a submit, and their keys if they have some."""
+        choice = self.random.random()
+        if choice < 0.2:
+            self._keys += count
+            keys = tuple(f"customer-{self._keys - at}" for at in range(count))
+            return Ids((), tuple(keyed_id(queue, key) for key in keys)), keys
+        if choice < 0.6:
+            with contextlib.suppress(Unreached):
+                answers = await self.clients.ask(lambda face: face.propose((c.AllocateIds(count),), 300), 0.4)
+                return Ids(((answers[0].start, count),)), ()
+        return Ids((), tuple(self.random.getrandbits(128).to_bytes(16, "big") for _ in range(count))), ()
+
+    async def _interfere(self) -> None:
+        """Does what people do with tasks that were submitted."""
+        clients, draw = self.clients, self.random
+        while self._is_working:
+            await asyncio.sleep(0.5 * draw.random())
+            if not self._stored:
+                continue
+            choice, batch = draw.random(), draw.choice(self._stored[-5:])
+            task_id = draw.choice(list(batch.ids))
+            dead = [
+                each.id
+                for each in self.expected.tasks.values()
+                if self.expected.state(each) is LifeStage.DEAD
+            ]
+            if choice < 0.2 and dead:
+                await self._retry_or_close(draw.choice(dead))
+            elif choice < 0.45:
+                await clients.cancel(task_id)
+                if choice < 0.3:
+                    await clients.revive(task_id)
+            elif choice < 0.6 and not self.world.options.long_lives:
+                await clients.append(batch)  # a program that has lost the answer
+            elif choice < 0.8 and batch.due_ms:
+                await self._postponer.reschedule(
+                    task_id, clients.loop.clock.wall_ms() + draw.choice((0, 600))
+                )
+            elif choice > 0.9 and await clients.pause(batch.queue):
+                await asyncio.sleep(0.5 * draw.random())
+                await clients.resume(batch.queue)
+
+    async def _retry_or_close(self, task_id: TaskId) -> None:
+        if self.random.random() < 0.5:
+            await self.clients.revive(task_id)
+            return
+        with contextlib.suppress(Unreached, ApiError):
+            await self.clients.ask(lambda face: decide(face, [task_id], "client", "given up"))
+
+    async def end(self) -> None:
+        """Resumes the queues."""
+        await self.clients.await_late_pauses()
+        for queue in self._queues:
+            await self.clients.resume(queue)
+
+    async def guard(self) -> None:
+        world, expected = self.world, self.expected
+        while True:
+            await asyncio.sleep(LOOK_S)
+            waiting = [expected.tasks[each] for each in world.open_tasks() if each in expected.tasks]
+            if world.scheduler.now < world.healed_s or not waiting:
+                continue
+            letters = [each for each in expected.tasks.values() if expected.holds_back(each)]
+            held_back = {each.line for each in letters}
+            limited = self._beyond_their_rate(waiting)
+            ids = {each.id for each in waiting}
+            if all(
+                each.line in held_back or each in limited or ids & {*each.batch.after} for each in waiting
+            ):
+                for task in letters:
+                    world.judge.reached.add("a dead letter holds back its value")
+                    await self._retry_or_close(task.id)
+                for task in limited:
+                    world.judge.reached.add("a value has used up its rate")
+                    await self.clients.cancel(task.id)
+
+    def _beyond_their_rate(self, waiting: list[ValueTask]) -> list[ValueTask]:
+        """Returns the tasks that may have to wait for an hour. A claim that was lost may count as a start."""
+        claims: Counter[str] = Counter()
+        for task in self.expected.tasks.values():
+            if (life := self.world.judge.lives.get(task.id)) is not None:
+                claims[task.line] += len(life.fences)
+        return [
+            each
+            for each in waiting
+            if each.rule.window_ms == HOUR_MS and claims[each.line] >= each.rule.starts
+        ]
