@@ -98,6 +98,9 @@ def list_handlers(cluster: ClusterOption = None, json: JsonOption = False) -> No
         row["measured"] = max(times, key=lambda measured: measured["tasks"]) | memory
     columns = ("handler", "queue", "kind", "time to run", "length", "takes#", "computes#", "MB#")
     print_table((*columns, "rate", "concurrency", "priority", "why"), map(_handler_cells, answer["handlers"]))
+    for row in answer["handlers"]:
+        if row.get("rule"):
+            note(f"{row['name']}, {row['rule']}")
 
 
 def _handler_cells(row: dict[str, Any]) -> tuple[object, ...]:

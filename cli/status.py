@@ -189,6 +189,8 @@ def _remarks(answer: dict[str, Any]) -> Iterator[str]:
         yield "the numbers of waiting and delayed tasks are estimates"
     if answer.get("dependent"):
         yield f"{counted(answer['dependent'], 'waiting task comes', 'waiting tasks come')} after other tasks"
+    if answer.get("merged"):
+        yield f"{counted(answer['merged'], 'more task was', 'more tasks were')} merged into others"
     if answer.get("remote_workers"):
         yield from _of_workers(answer["remote_workers"])
     yield from _stuck(answer)

@@ -76,6 +76,11 @@ class ExecutedSet:
     def keyed_count(self) -> int:
         return sum(generation.count for generation in self._generations)
 
+    @property
+    def generation_starts(self) -> list[int]:
+        """When each generation of keys began, the oldest first."""
+        return [generation.start_ms for generation in self._generations]
+
     def spans(self, ids: Ids) -> list[tuple[int, bool]]:
         """Returns which of ``ids`` are executed, in their order, as (count, executed).
 

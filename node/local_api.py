@@ -81,6 +81,7 @@ class LocalNodeApi:
             node.config.stall_ms,
             self.look_at_outbox,
             self.lacks_worker,
+            lambda: not self.ring.ids,
         )
 
     @property
@@ -271,7 +272,7 @@ class LocalNodeApi:
         return group is not None and group.skip(partition)
 
     def where(self, task_id: TaskId) -> str:
-        if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled"):
+        if self.ledger.describe(task_id).state in ("executed", "dead", "cancelled", "merged"):
             return ""
         does = self._node.coordinator.where(task_id)
         who = f"Node {self._node.config.node_id}"

@@ -74,6 +74,7 @@ from oncekeeper.raft.ledger.commands import (
     LeaseClosed,
     LeaseOpened,
     LimitChanged,
+    MergeEnded,
     QueueChanged,
     Renewed,
     Resolved,
@@ -81,6 +82,7 @@ from oncekeeper.raft.ledger.commands import (
     SessionClosed,
     SessionOpened,
     Suspected,
+    TasksMerged,
     ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, NewerLedger
@@ -614,6 +616,10 @@ class Node:
             case Freed(ids) | Resolved(ids):
                 self._performer.soon()
                 self.jobs.requeue(ids)
+            case TasksMerged(ids, _, True):
+                self.jobs.delay_cleaner.replaced(ids)
+            case MergeEnded(ids, _, handler):
+                self.counts.merged[handler] += len(ids)
             case ScheduleChanged():
                 self.jobs.schedules.wake()
             case _:

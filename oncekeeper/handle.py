@@ -148,7 +148,7 @@ class Handle(Generic[R_co]):
 
     def cancel(self, *, running: bool = False) -> State:
         """Cancels the task before it starts, and returns its new state. Raises Refused if it has ended, is running,
-        or is in doubt.
+        or is in doubt. If it was merged into another task (``unique``, ``debounce``), that one is cancelled.
 
         ``running``: stop it also if it is running. Then the new state may be "suspect", because nobody knows yet
         whether it took effect, or "running", because it cannot be stopped yet without harm to other tasks. In both

@@ -18,7 +18,7 @@ import msgspec
 
 from oncekeeper.client import Client
 from oncekeeper.context import NO_DEFAULT, CurrentTask, TasksBefore
-from oncekeeper.dedup.ids import Ids, TaskId, as_named, id_text, ids_of
+from oncekeeper.dedup.ids import Ids, TaskId, as_named, id_text, ids_of, parse_id
 from oncekeeper.errors import (
     InvalidHandler,
     InvalidTask,
@@ -130,7 +130,8 @@ class KeptResults:
         kept = {each.id: each for each in self._client.with_log(partial(_kept, tasks.ids))}
         for task_id in tasks.failed:  # it may have a result of an attempt that did not take effect
             kept.pop(task_id, None)
-        handlers: dict[TaskId, str | None] = {each.id: each.handler for each in kept.values()}
+        kept |= self._of_leads([each for each in tasks.ids if each not in kept and each not in tasks.failed])
+        handlers: dict[TaskId, str | None] = {task_id: each.handler for task_id, each in kept.items()}
         if asked is not None and (lacking := [each for each in tasks.ids if each not in kept]):
             handlers |= self._client.with_log(partial(handlers_of, lacking))
         results = []
@@ -147,6 +148,22 @@ class KeptResults:
             else:
                 results.append(default)
         return results
+
+    def _of_leads(self, lacking: list[TaskId]) -> dict[TaskId, TaskResult]:
+        """Returns for each merged task among these the result of the task that ran in its place. Only the nodes
+        know which that was, and they are asked once for each task."""
+        merging = {name for name, each in self._handlers.items() if _keeps_and_merges(each)}
+        if not (lacking and merging):
+            return {}
+        names = self._client.with_log(partial(handlers_of, lacking))
+        leads = {
+            task_id: parse_id(lead)
+            for task_id in lacking
+            if names.get(task_id) in (*merging, None)
+            and (lead := self._client.task(task_id).get("merged_into"))
+        }
+        kept = {each.id: each for each in self._client.with_log(partial(_kept, ids_of(set(leads.values()))))}
+        return {task_id: kept[lead] for task_id, lead in leads.items() if lead in kept}
 
     def _missing(self, task_id: TaskId, told: Mapping[str, Any], had_failed: bool) -> Exception:
         """Returns the error for a missing result. ``had_failed``: that task had failed when this attempt began."""
@@ -172,6 +189,10 @@ class KeptResults:
             return f"its result is lost: {note[note.index(DROPPED) :]}"
         if done:
             return "its result is lost: it is too old, or the handler did not have keep_result=True then"
+        if handler is not None and _keeps_and_merges(handler) and not told.get("attempts"):
+            return (
+                "its result is lost: no history says which task ran in its place, or that task's worker died"
+            )
         return (
             "its result is lost: most likely its worker died before it was stored. A check can tell the result "
             "again: return Found(result)"
@@ -185,6 +206,10 @@ def _handler_of(task: object) -> Handler:
     if not handler.keep_result:
         raise InvalidHandler(f"{handler.name} keeps no results for the tasks after it: {_DECLARE}")
     return handler
+
+
+def _keeps_and_merges(handler: Handler) -> bool:
+    return handler.keep_result and handler.declared_rule is not None and handler.declared_rule.merges
 
 
 def _typed(result: TaskResult, handler: Handler | None) -> Any:

@@ -10,8 +10,10 @@ from oncekeeper.errors import UnknownTask
 from oncekeeper.handle import Handle
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.message.envelope import ENQUEUED, decode_task
+from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.operations.lookup import state_of
-from oncekeeper.node.operations.why import Facts, LogEntryRef
+from oncekeeper.node.operations.value_of_task import debounced_until, value_of
+from oncekeeper.node.operations.why import Facts, LogEntryRef, lead_of, with_lead
 
 Known = Handle[Any] | TaskId | str
 
@@ -24,6 +26,11 @@ def id_of(task: Known) -> TaskId:
 
 def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
     """Returns all that is known of a task. Raises UnknownTask."""
+    facts = _own_facts(world, task_id)
+    return facts if (lead := lead_of(facts)) is None else with_lead(facts, _own_facts(world, lead))
+
+
+def _own_facts(world: MemoryWorld, task_id: TaskId) -> Facts:
     standing = world.ledger.describe(task_id)
     places, parked = world.log.find(task_id), world.log.find_parked(ids_of([task_id]))
     batch = places[0].batch if places else decode_task(parked[0].message) if parked else None
@@ -41,7 +48,10 @@ def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
         and all(place.batch.then != ENQUEUED for place in places)
     ):
         state = "delayed"
+    if state == "waiting" and (debounce_ms := debounced_until(world.ledger, task_id)) > world.wall_ms:
+        state, due_ms = "delayed", debounce_ms
     handler = batch.handler if batch is not None else attempts[0].handler
+    is_ready = state == "waiting" and batch is not None and look_before(world.ledger, batch).awaited is None
     return Facts(
         id=task_id,
         batch=batch,
@@ -61,4 +71,5 @@ def facts_of(world: MemoryWorld, task_id: TaskId) -> Facts:
         events=tuple(event for each in world.events if (event := each.of(task_id)) is not None),
         on_doubt=world.infos[handler].on_doubt if handler in world.infos else "",
         queue_paused=batch is not None and world.ledger.paused(batch.queue),
+        value=value_of(world.ledger, batch, world.infos.get(handler), is_ready, world.wall_ms),
     )

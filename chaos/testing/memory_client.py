@@ -106,6 +106,7 @@ class InMemoryClient(Client):
 
     def task(self, task_id: TaskId) -> dict[str, Any]:
         facts = facts_of(self._world, task_id)
+        run = facts.lead or facts
         attempts = [
             {
                 "attempt": each.attempt,
@@ -117,7 +118,7 @@ class InMemoryClient(Client):
                 "error": each.error or None,
                 "trace": each.trace or None,
             }
-            for each in facts.attempts
+            for each in run.attempts
         ]
         about = {"id": id_text(task_id), "state": facts.state, "handler": facts.handler, "queue": facts.queue}
         return about | {
@@ -126,9 +127,10 @@ class InMemoryClient(Client):
             "priority": None if facts.batch is None else facts.batch.priority,
             "submitted": time_text(facts.submitted_ms),
             "due": time_text(facts.due_ms),
-            "node": facts.standing.node or None,
+            "node": run.standing.node or None,
             "attempts": attempts,
-            "closed": facts.standing.is_closed,
+            "closed": run.standing.is_closed,
+            "merged_into": None if facts.lead is None else id_text(run.id),
         }
 
     def why(self, task_id: TaskId) -> dict[str, Any]:
@@ -167,6 +169,10 @@ class InMemoryClient(Client):
         self._state(task_id)  # raises UnknownTask
         self._run_until_settled(task_id, timeout_s)
         facts = facts_of(self._world, task_id)
+        if facts.lead is not None:
+            if facts.standing.into is None:  # it has ended, but its lead may have been retried
+                self._run_until_settled(facts.lead.id, timeout_s)
+            facts = facts_of(self._world, facts.lead.id)
         match facts.state:
             case "executed":
                 attempt = finished_attempt(facts.attempts)

@@ -302,7 +302,7 @@ class Delays:
         self.tasks -= piece.count
         self._partitions.settled(piece)
         for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
-            if span.outcome in (Outcome.EXECUTED, Outcome.CANCELLED):
+            if span.outcome in (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED):
                 self.ended(part)
         return True
 

@@ -1,5 +1,5 @@
 """The records of the history: the attempts that ran on this node, and the ledger's decisions about suspects,
-cancellations and retries.
+cancellations, retries and merged tasks.
 
 The history is for people and for results. Only the ledger decides whether a task may run.
 """
@@ -11,13 +11,14 @@ from enum import IntEnum
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.ids import Ids, TaskId, id_text
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Deleted,
     Effects,
     Fact,
     LettersClosed,
+    MergeEnded,
     Outcome,
     Resolved,
     Revive,
@@ -26,6 +27,8 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.causes import Cause
+
+MERGED_A_ROW = 1000  # runs or keys
 
 
 class HistoryAway(Exception):
@@ -118,6 +121,7 @@ class EventKind(IntEnum):
     RESOLVED = 3
     CANCELLED = 4
     REVIVED = 5
+    MERGED = 6  # the tasks have ended with the one that stood for them. Only from the ledger's version 6 on
 
 
 class RecordedEvent(msgspec.Struct, frozen=True):
@@ -131,8 +135,8 @@ class RecordedEvent(msgspec.Struct, frozen=True):
     fence: int = 0
     node: str = ""  # the node whose claim the event is about
     incarnation: int = 0
-    what: str = ""  # SUSPECTED: why; TESTIFIED: the fact; RESOLVED: the verdict
-    by: str = ""
+    what: str = ""  # SUSPECTED: why; TESTIFIED: the fact; RESOLVED: the verdict; MERGED: their new state
+    by: str = ""  # MERGED: the id of the other task
     reason: str = ""
 
     def of(self, task_id: TaskId) -> RecordedEvent | None:
@@ -256,6 +260,17 @@ def recorded(effects: Effects, at_ms: int) -> list[RecordedEvent]:
     ]
 
 
+def _in_rows(ids: Ids) -> Iterator[Ids]:
+    """Cuts the ids of a long burst, because a look-up of one task decodes its whole row."""
+    if len(ids.runs) + len(ids.keys) <= MERGED_A_ROW:
+        yield ids
+        return
+    for at in range(0, len(ids.runs), MERGED_A_ROW):
+        yield Ids(ids.runs[at : at + MERGED_A_ROW])
+    for at in range(0, len(ids.keys), MERGED_A_ROW):
+        yield Ids((), ids.keys[at : at + MERGED_A_ROW])
+
+
 def _rare(effects: Effects, at_ms: int) -> Iterator[RecordedEvent]:
     index = effects.index
     # A proposal that cancels and revives the same task is the retry of a task that the ledger had forgotten.
@@ -279,6 +294,10 @@ def _rare(effects: Effects, at_ms: int) -> Iterator[RecordedEvent]:
                 yield RecordedEvent(
                     index, 0, EventKind.CANCELLED, ids, at_ms, what="closed", by=by, reason=reason
                 )
+            case MergeEnded(ids, into, _, is_executed):
+                what = "executed" if is_executed else "cancelled"
+                for some in _in_rows(ids):
+                    yield RecordedEvent(index, 0, EventKind.MERGED, some, at_ms, what=what, by=id_text(into))
             case Deleted(ids, by) if ids not in retried:
                 yield RecordedEvent(index, 0, EventKind.CANCELLED, ids, at_ms, by=by)
             case _:

@@ -20,6 +20,7 @@ from oncekeeper.node.operations.queues import (
     shown_limit,
 )
 from oncekeeper.node.operations.skip_partition import skip_partition
+from oncekeeper.node.operations.value_of_task import rule_text
 from oncekeeper.raft.ledger.commands import PutQueue
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 
@@ -96,6 +97,7 @@ class Learned(msgspec.Struct):
 
 _OF_THE_APP = frozenset({"queues", "app"})
 """Fields of HandlerInfo that are the same for all handlers."""
+_Rule = Annotated[str | None, Meta(description="`per` in words")]
 
 if TYPE_CHECKING:
     HandlerRow = Any
@@ -103,7 +105,7 @@ else:
     HandlerRow = msgspec.defstruct(
         "HandlerRow",
         [(field.name, field.type) for field in fields(HandlerInfo) if field.name not in _OF_THE_APP]
-        + [("learned", Learned | None), ("measured", HandlerTimes)],
+        + [("learned", Learned | None), ("measured", HandlerTimes), ("rule", _Rule)],
     )
 
 
@@ -121,7 +123,7 @@ async def get_handlers(node: NodeApi) -> HandlersAnswer:
         learned = node.ledger.classes.get(name)
         shown = Learned(learned.kind, learned.length) if learned is not None else None
         declared = {field: value for field, value in asdict(info).items() if field not in _OF_THE_APP}
-        rows.append(HandlerRow(**declared, learned=shown, measured=measured[name]))
+        rows.append(HandlerRow(**declared, learned=shown, measured=measured[name], rule=rule_text(info.per)))
     return HandlersAnswer(node.identity.app, rows, node.identity.coordinate_only)
 
 

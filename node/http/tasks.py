@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from typing import Annotated, Any
@@ -28,6 +29,7 @@ from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
+from oncekeeper.node.operations.value_of_task import ShownValue
 from oncekeeper.node.operations.worker_rights import check_may_stop
 from oncekeeper.task_info import UNGUESSABLE, error_class
 from oncekeeper.text.cutting import cut_bytes
@@ -133,6 +135,11 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     limits: Annotated[tuple[TaskLimit, ...], Meta(description="those that hold for it, if it waits")] = ()
     waited_ms: WaitedMs = None
     closed: Annotated[ClosedRow | None, Meta(description="if it was a dead letter, and was closed")] = None
+    merged_into: Annotated[
+        str | None,
+        Meta(description="the task that runs in its place; state and attempts are those of that task"),
+    ] = None
+    value: ShownValue | None = None
     story: list[str] | UnsetType = UNSET
     body_left_out: LeftOut | UnsetType = UNSET
 
@@ -167,11 +174,12 @@ def for_submitter(whole: TaskAnswer, is_closed: bool) -> TaskAnswer:
     Most ids can be guessed, so the token can ask about the tasks of all other submitters. It gets no arguments, and
     no texts that may quote them. The answer is built anew, so that a new field is not shown by mistake."""
     is_open = (whole.key or "").startswith(UNGUESSABLE) and not is_closed
+    has_errors = is_open and whole.merged_into is None  # those of another task may quote its arguments
     attempts = [
         AttemptRow(
             attempt=row.attempt, fence=row.fence, node=row.node, claimed=row.claimed, started=row.started,
             ended=row.ended, ending=row.ending, result=row.result, error_class=row.error_class, cause=None,
-            error=row.error if is_open else None, trace=row.trace if is_open else None,
+            error=row.error if has_errors else None, trace=row.trace if has_errors else None,
         )
         for row in whole.attempts
     ]  # fmt: skip
@@ -182,7 +190,7 @@ def for_submitter(whole: TaskAnswer, is_closed: bool) -> TaskAnswer:
         attempt=whole.attempt, fence=whole.fence, node=whole.node, due_in_ms=whole.due_in_ms, held=whole.held,
         log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
         unreachable=whole.unreachable, running=whole.running, stale=whole.stale,
-        closed=whole.closed and ClosedRow("", whole.closed.at, ""),
+        closed=whole.closed and ClosedRow("", whole.closed.at, ""), merged_into=whole.merged_into,
     )  # fmt: skip
 
 
@@ -206,7 +214,24 @@ def _within(value: msgspec.Raw | None, bytes_max: int) -> tuple[msgspec.Raw | No
     return None, LeftOut(len(value), cut_bytes(bytes(value), START_BYTES))
 
 
+_OF_THE_RUN = (
+    "state", "attempt", "fence", "node", "due_in_ms", "held", "attempts", "progress", "running", "error", "doubt",
+    "limits", "closed", "value",
+)  # fmt: skip
+"""The fields that a merged task takes from its lead."""
+
+
 def view(facts: why.Facts) -> TaskAnswer:
+    own = _own_view(facts)
+    if facts.lead is None:
+        return own
+    lead = _own_view(facts.lead)
+    taken = {name: getattr(lead, name) for name in _OF_THE_RUN}
+    names = {"handler": own.handler or lead.handler, "queue": own.queue or lead.queue}
+    return msgspec.structs.replace(own, merged_into=lead.id, **taken, **names)
+
+
+def _own_view(facts: why.Facts) -> TaskAnswer:
     batch, standing = facts.batch, facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
@@ -232,7 +257,7 @@ def view(facts: why.Facts) -> TaskAnswer:
         stale=facts.stale,
         state_name=state_name(shown_state(facts)), summary=summary(facts),
         faults=facts.faults, running=running, error=failure.error if failure else None,
-        doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits,
+        doubt=doubt_of(standing, facts.attempts) or None, limits=facts.limits, value=facts.value,
         waited_ms=_waited_ms(facts, waits_until_ms, facts.attempts),
         closed=closed and ClosedRow(closed.by, when(closed.at_ms), closed.reason),
     )  # fmt: skip
@@ -283,7 +308,7 @@ async def get_logs(node: NodeApi, id: TaskId, query: LocalQuery) -> LogsAnswer:
     The output of failed attempts is kept as long as the history. That of other attempts is kept only while they
     run, and for a short time after.
     """
-    return await task_logs(node, id, query.local)
+    return await task_logs(node, id if query.local else await lookup.who_runs(node, id), query.local)
 
 
 # --- results ------------------------------------------------------------------------------------------------
@@ -309,10 +334,14 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAns
 
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
     returned; an executed task without a known result was settled by evidence, or its history is lost
-    (`note`). `error` is why it is a dead letter.
+    (`note`). `error` is why it is a dead letter. A merged task has the answer of the task that stands for it.
     """
+    asked = id_text(id)
     state = await lookup.wait_until_ended(node, id, query.wait_ms)
-    answer = ResultAnswer(id_text(id), state, done=state in ("executed", "dead", "cancelled"))
+    if state == "cancelled" and (lead := await lookup.failed_lead(node, id)) is not None:
+        with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
+            state, id = await lookup.wait_until_ended(node, lead, query.wait_ms), lead
+    answer = ResultAnswer(asked, state, done=state in ("executed", "dead", "cancelled"))
     if state == "executed":
         found = await lookup.find_result(node, id)
         answer.known = found.known
@@ -327,7 +356,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAns
     elif state == "cancelled":
         answer.error = "it was cancelled before it started"
         if node.ledger.describe(id).fence:
-            answer.error = f"it was cancelled after a node had claimed it: see oncekeeper why {answer.id}"
+            answer.error = f"it was cancelled after a node had claimed it: see oncekeeper why {asked}"
     return answer
 
 
@@ -350,7 +379,7 @@ async def post_cancel(node: NodeApi, request: web.Request, id: TaskId, body: Can
 
     200: it will not run again. With `running`, the new `state` may be `suspect`: the task was stopped, and may have
     taken effect. It may also be `running`: the task is killed when the other tasks of its process have ended. 409:
-    it is too late, and `state` says why.
+    it is too late, and `state` says why. For a merged task, it cancels the task that stands for it.
 
     The role `worker` may only stop a task of its queues that runs on a remote worker.
     """

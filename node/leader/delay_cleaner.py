@@ -14,6 +14,9 @@ So the leader goes through all rows, some hundreds a second, and deletes those w
 ledger. Ten million rows take half a day. If the leader's replica is behind, it may take an ended task for open,
 and the next pass finds it. It catches up before it deletes a row. A dead task's message is parked, and a task
 that was retried has been appended to the log again, so neither needs its old row.
+
+A debounced task that a later submit has replaced leaves its row behind, too. The leader deletes these rows within
+seconds, because they would count as delayed tasks until they are due.
 """
 
 from __future__ import annotations
@@ -21,10 +24,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
-from attrs import define
+from attrs import define, field
 
+from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Delayed, DelayStore, LogPosition, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog, Undecodable, UnknownAppend, Unsent
@@ -42,14 +48,16 @@ PASS_MS = 6 * 3_600_000
 """The time from the end of a complete pass to the next one."""
 STEP_MS = 1_000
 PAGE_ROWS, STEP_ROWS = 2_048, 256
+REPLACED_MAX = 100_000
+"""The rows of further replaced tasks stay until they are due."""
 _FOR_EVER_MS = 1 << 60
-_CLOSED = (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.DEAD)
+_CLOSED = (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.DEAD, Outcome.MERGED)
 
 
 def closed_places(
     ledger: Ledger, found: Iterable[tuple[Delayed, Fetched | Undecodable]]
 ) -> list[LogPosition]:
-    """Returns the places of those tasks in the rows that are executed, cancelled or dead."""
+    """Returns the places of those tasks in the rows that are executed, cancelled, dead or merged."""
     places: list[LogPosition] = []
     for row, item in found:
         if isinstance(item, Undecodable):
@@ -60,6 +68,11 @@ def closed_places(
                 places.append(LogPosition(row.partition, offset, span.count))
             offset += span.count
     return places
+
+
+def _rows_of(ids: Sequence[TaskId], store: DelayStore) -> list[Delayed]:
+    stored = store.having_rows(ids)
+    return sorted(row for task_id in ids if task_id in stored for row in store.find(task_id))
 
 
 class _Unreadable(Exception):
@@ -78,7 +91,29 @@ class DelayCleaner:
     dropped = 0
     """How many tasks were deleted from the store since the start."""
 
+    _replaced: list[TaskId] = field(factory=list, init=False)
+    _has_replaced: asyncio.Event = field(factory=asyncio.Event, init=False)
+
+    def replaced(self, ids: Ids) -> None:
+        """Later submits have replaced these debounced tasks."""
+        if self._is_leader() and len(self._replaced) < REPLACED_MAX:
+            self._replaced += ids
+            self._has_replaced.set()
+
     async def run(self) -> None:
+        await asyncio.gather(self._passes(), self._drop_replaced())
+
+    async def _drop_replaced(self) -> None:
+        while await self._has_replaced.wait():
+            await asyncio.sleep(self._step_ms / 1000)
+            self._has_replaced.clear()
+            ids, self._replaced = self._replaced, []
+            with suppress(_Unreadable):  # then the rows stay until they are due
+                for at in range(0, len(ids), STEP_ROWS):
+                    if rows := await self._ask(partial(_rows_of, ids[at : at + STEP_ROWS])):
+                        await self._step(rows)
+
+    async def _passes(self) -> None:
         wait_ms = FIRST_MS
         while True:
             await asyncio.sleep(wait_ms / 1000)
@@ -93,6 +128,7 @@ class DelayCleaner:
                     for at in range(0, len(page), STEP_ROWS):
                         if not self._is_leader():
                             return False
+                        await asyncio.sleep(self._step_ms / 1000)
                         await self._step(page[at : at + STEP_ROWS])
                     after = page[-1]
         except _Unreadable as error:
@@ -104,7 +140,6 @@ class DelayCleaner:
         return await self._ask(lambda store: store.due((partition,), _FOR_EVER_MS, after, PAGE_ROWS))
 
     async def _step(self, rows: Sequence[Delayed]) -> None:
-        await asyncio.sleep(self._step_ms / 1000)
         found = await self._ask(lambda store: fetch_heads(store, rows))
         # A replica that is behind may show a task as dead although it was retried since, and needs this row.
         is_sure = bool(closed_places(self._ledger, found)) and await self._barrier()

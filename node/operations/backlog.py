@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import WHEN_EXECUTED_MS, WHEN_RESUMED_MS, delays_of, store_of, when_resumed
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, delays_of, store_of, when_resumed
 from oncekeeper.log.port import LogByQueue, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
 from oncekeeper.node.operations.census import Budget, take_census
@@ -115,7 +115,7 @@ async def _with_reasons(
     paused_queues = node.ledger.paused_queues()
     found = {}
     for number, backlog in estimated.items():
-        dependent = await _stored(node, at, number, WHEN_EXECUTED_MS, 2 * WHEN_RESUMED_MS)
+        dependent = await _stored(node, at, number, WHEN_EXECUTED_MS, WHEN_ADMITTED_MS - 1)
         dependent = min(backlog.waiting, dependent)
         paused = backlog.waiting - dependent
         if at.queues.get(number) not in paused_queues:

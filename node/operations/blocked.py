@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.log.delay_port import (
+    WHEN_ADMITTED_MS,
     WHEN_EXECUTED_MS,
-    WHEN_RESUMED_MS,
     Delayed,
     delays_of,
     fetch_heads,
@@ -42,7 +42,7 @@ KNOWN_MAX = 100_000
 SCANNED = 50_000
 """To find a task, Kafka reads all waiting tasks. On average, one look may read this many."""
 FOLLOWED = 8
-_END_MS = 2 * WHEN_RESUMED_MS
+_END_MS = WHEN_ADMITTED_MS
 
 
 class _Waiting(NamedTuple):
@@ -138,7 +138,7 @@ def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_
     delays = delays_of(log)
     if delays is None:
         return [], _END_MS
-    rows = delays.due(partitions, _END_MS, Delayed(from_ms, -1, 0), ROWS)
+    rows = delays.due(partitions, _END_MS - 1, Delayed(from_ms, -1, 0), ROWS)
     groups = [list(some) for _, some in groupby(rows, lambda row: row.due_ms)]
     next_ms = _END_MS
     if len(rows) == ROWS or len(groups) > AWAITED:

@@ -46,6 +46,7 @@ from oncekeeper.node.api import (
 from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.operations.merged_tasks import acting_for
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
@@ -55,6 +56,8 @@ from oncekeeper.worker.messages import HandlerInfo
 PROPOSE_MS = 5000
 AT_ONCE = 50  # tasks to look up in the log at a time
 STOP_MS = 3000  # how long to wait for the end of a task that is stopped
+LEADS_MAX = 5  # how often a cancel follows a task that was merged meanwhile
+MERGED = "merged"
 
 Refusals = dict[TaskId, ApiError]
 """The tasks that a request did not change, and why."""
@@ -157,7 +160,32 @@ async def cancel_all(
     running: bool = False,
     handlers: Mapping[str, HandlerInfo] | None = None,
 ) -> Refusals:
-    """Does what ``cancel`` does for all tasks, with one command."""
+    """Does what ``cancel`` does for all tasks, with one command. For a merged task it cancels the lead, and
+    with that all tasks that the lead stands for."""
+    refused: Refusals = {}
+    for _ in range(LEADS_MAX):
+        acting = {task_id: acting_for(node.ledger, task_id) for task_id in task_ids}
+        errors = await _cancel_own(node, [*dict.fromkeys(acting.values())], by, timeout_ms, running, handlers)
+        task_ids = []
+        for task_id, actor in acting.items():
+            refused.pop(task_id, None)
+            if (error := errors.get(actor)) is not None:
+                refused[task_id] = error
+                if error.details.get("outcome") == MERGED:  # while the command was on its way
+                    task_ids.append(task_id)
+        if not task_ids:
+            break
+    return refused
+
+
+async def _cancel_own(
+    node: LedgerAndLog,
+    task_ids: Sequence[TaskId],
+    by: str,
+    timeout_ms: int,
+    running: bool,
+    handlers: Mapping[str, HandlerInfo] | None,
+) -> Refusals:
     ids = ids_of(task_ids)
     if handlers and are_wanted(handlers, ON_CANCELLED):
         unended = [each for each in task_ids if state_of(node.ledger, each) not in _ENDED]
@@ -227,6 +255,7 @@ async def stop(node: NodeApi, task_id: TaskId, by: str) -> str:
             raise
     else:
         return "cancelled"
+    task_id = acting_for(node.ledger, task_id)
     holder = node.ledger.describe(task_id).node
     if (
         holder and holder != node.identity.node and not is_worker(holder)
@@ -264,6 +293,10 @@ def refusal(node: LedgerAndLog, task_id: TaskId, outcome: Outcome, verb: str) ->
     if outcome in (Outcome.DEAD, Outcome.EXECUTED, Outcome.CANCELLED):
         return too_late(outcome.name.lower(), task_id, verb)
     state = state_of(node.ledger, task_id)
+    if outcome is Outcome.MERGED:
+        lead = id_text(acting_for(node.ledger, task_id))
+        why = f"cannot {verb}: it was merged into task {lead}, which runs in its place"
+        return ApiError(409, why, outcome=MERGED, state=state, id=id_text(task_id))
     # The task was running when the ledger answered. It may have been given back since.
     return too_late(state if state in _TOO_LATE else "running", task_id, verb)
 

@@ -94,7 +94,9 @@ def _not_dead(node: LedgerAndLog, task_id: TaskId, outcome: Outcome) -> ApiError
     if outcome is Outcome.UNALLOCATED:
         return ApiError(404, f"no task {id_text(task_id)} is known", "id")
     state = state_of(node.ledger, task_id)
-    if state == "dead":
+    if (lead := node.ledger.describe(task_id).into) is not None:
+        why = f"it was merged into task {id_text(lead)}, which is {in_state(state)}"
+    elif state == "dead":
         why = "it was running when you asked, and has failed since"
     elif node.ledger.describe(task_id).state == "new":
         why = "it is not a dead letter"

@@ -5,18 +5,22 @@ All functions with a ``log`` run in the log's thread.
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
+    WHEN_ADMITTED_MS,
     WHEN_RESUMED_MS,
     Delayed,
     LogPosition,
     delays_of,
     fetch_heads,
     has_no_time,
+    waits_for_value,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, Undecodable
 from oncekeeper.message.envelope import TaskBatch
@@ -39,6 +43,8 @@ class DelayedCursor(NamedTuple):
 BEGIN = DelayedCursor(Delayed(0, 0, 0), 0)
 PAUSED = DelayedCursor(Delayed(WHEN_RESUMED_MS, 0, 0), 0)
 """The tasks after this cursor wait for their queue to be resumed."""
+IN_LINES = DelayedCursor(Delayed(WHEN_ADMITTED_MS, 0, 0), 0)
+"""And those after this one for their value."""
 
 
 def parse_cursor(after: str) -> DelayedCursor:
@@ -63,6 +69,24 @@ def delayed_page(
     return fetch_heads(delays, rows), rows[-1] if len(rows) == rows_max else None
 
 
+def page_of_places(
+    log: TaskLog, places: Sequence[Delayed], after: Delayed, rows_max: int
+) -> tuple[list[tuple[Delayed, Fetched | Undecodable]], Delayed | None]:
+    """Like ``delayed_page``, but only for the tasks at ``places``, each with the number of its value. So the
+    tasks that wait behind them are not read."""
+    if (delays := delays_of(log)) is None:
+        return [], None
+    last = Delayed(after.line, after.partition, after.offset)
+    some = heapq.nsmallest(rows_max, (place for place in places if place > last))
+    rows = [
+        Delayed(row.due_ms, place.partition, place.offset, 1, row.then)
+        for place in some
+        for row in delays.standing(LogPosition(place.partition, place.offset))
+        if waits_for_value(row.due_ms)
+    ]
+    return fetch_heads(delays, rows), some[-1] if len(some) == rows_max else None
+
+
 def stored_due_ms(log: TaskLog, task_id: TaskId) -> int:
     """The due time of a task in the store; 0 if the task is not there. See ``has_no_time``."""
     delays = delays_of(log)
@@ -76,7 +100,7 @@ def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
     delays = delays_of(log)
     if delays is not None and not isinstance(log, KeyedLog):
         found = [
-            Located(row.partition, row.offset, _without_number(item.batch))
+            Located(row.partition, row.offset, without_number(item.batch))
             for row, item in delays.fetch(delays.find(task_id))
             if isinstance(item, Fetched)
         ]
@@ -85,7 +109,7 @@ def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
     return log.find(task_id)
 
 
-def _without_number(batch: TaskBatch) -> TaskBatch:
+def without_number(batch: TaskBatch) -> TaskBatch:
     """Clears a due time that is only a marker (``has_no_time``). On Kafka the message has the due time of its
     row, even if that is such a marker."""
     return msgspec.structs.replace(batch, due_ms=0) if has_no_time(batch.due_ms) else batch

@@ -29,10 +29,13 @@ from oncekeeper.node.operations import why
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
 from oncekeeper.node.operations.flow_states import before_now
 from oncekeeper.node.operations.limits_of_task import limits_of
+from oncekeeper.node.operations.merged_tasks import acting_for, recorded_lead
 from oncekeeper.node.operations.served_queues import unserved_queues
+from oncekeeper.node.operations.value_of_task import debounced_until, value_of
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
+from oncekeeper.raft.ledger.value_table import LEAD_FAILED
 from oncekeeper.submits.owned_records import is_note
 
 # The ledger may know that a task is executed a moment before the node that ran it has written its history. So the
@@ -71,8 +74,9 @@ class FoundResult(msgspec.Struct, frozen=True):
 
 
 def state_of(ledger: Ledger, task_id: TaskId, in_log: bool = True) -> str:
-    """The state that people are shown. "unknown" if neither the ledger nor the log knows the task."""
-    standing = ledger.describe(task_id)
+    """The state that people are shown. "unknown" if neither the ledger nor the log knows the task. A task that
+    is merged now has the state of its lead (merged_tasks.py)."""
+    standing = ledger.describe(acting_for(ledger, task_id))
     match standing.state:
         case "claimed":
             return "running"
@@ -176,7 +180,16 @@ def _recovery(log: TaskLog) -> tuple[int, int]:
 
 async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id."""
+    facts = await _own_facts(node, task_id)
+    if (lead := why.lead_of(facts)) is None:
+        return facts
+    try:
+        return why.with_lead(facts, await _own_facts(node, lead))
+    except ApiError:  # nothing is left of the lead, so only the task's own story can be told
+        return facts
 
+
+async def _own_facts(node: NodeApi, task_id: TaskId) -> why.Facts:
     async def ours() -> tuple[bool, TaskHistory]:
         # In this order, because this node records the ledger's decisions when it applies them.
         return await fresh(node), await local_history(node, task_id)
@@ -201,6 +214,8 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
     has_time = is_timed or (not stored_ms and batch is not None and is_delayed(batch))
     if state == "waiting" and standing.state in ("new", "waiting") and has_time and due_ms > wall_ms():
         state = "delayed"
+    if state == "waiting" and (debounce_ms := debounced_until(node.ledger, task_id)) > wall_ms():
+        state, due_ms = "delayed", debounce_ms
     if standing.state == "new" and is_forgotten_letter(places, parked, committed, stored_ms):
         state = "dead"
     if standing.state == "new" and events and events[-1].what == "closed":
@@ -260,6 +275,7 @@ async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
         limits=limits_of(node.ledger, batch.queue, handler)
         if batch is not None and state == "waiting"
         else (),
+        value=value_of(node.ledger, batch, info, state == "waiting" and before is None, wall_ms()),
         progress=progress,
         lacks_worker=node.lacks_worker(batch.queue, handler) if batch is not None else "",
         is_out_of_reach=standing.session in node.ledger.leases
@@ -412,10 +428,11 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
     """Returns the result of the attempt that finished. Only the node that ran it has stored the result, so all
     nodes are asked."""
     silent: dict[str, str] = {}
-    by_evidence = await asyncio.to_thread(_settled_by_evidence, node, task_id)
     for pause_ms in (*RESULT_PAUSES_MS, 0):
-        attempts, silent = await _attempts(node, task_id)
-        finished = finished_attempt(attempts)
+        known, silent = await _recorded(node, task_id)
+        if (lead := recorded_lead("executed", known.events, known.attempts)) is not None:
+            return await find_result(node, lead)
+        finished = finished_attempt(known.attempts)
         if finished is not None:
             if finished.error and not finished.results:
                 # The attempt took effect. Its error says why no result was stored.
@@ -423,7 +440,7 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
             return FoundResult(True, finished.results[0] if finished.results else None)
         if silent:
             break  # a silent node may have the result; each try costs its whole timeout, so the caller asks again
-        if by_evidence or not pause_ms:
+        if _settled_by_evidence(known.events) or not pause_ms:
             break  # no node has the result
         await asyncio.sleep(pause_ms / 1000)
     if kept := await node.with_log(partial(_kept_result, task_id=task_id)):
@@ -449,28 +466,47 @@ def finished_attempt(attempts: Sequence[Attempt]) -> Attempt | None:
     return done[-1] if done else None
 
 
-def _settled_by_evidence(node: NodeApi, task_id: TaskId) -> bool:
-    """Whether the ledger ruled that the task was executed, after its node was lost. Blocks on the disk."""
-    events = node.records.events(task_id)
+def _settled_by_evidence(events: Iterable[RecordedEvent]) -> bool:
+    """Whether the ledger ruled that the task was executed, after its node was lost."""
     return any(event.kind is EventKind.RESOLVED and event.what == "executed" for event in events)
 
 
 async def last_error(node: NodeApi, task_id: TaskId) -> str:
-    attempts, _ = await _attempts(node, task_id)
-    for attempt in reversed(attempts):
+    known, _ = await _recorded(node, task_id)
+    for attempt in reversed(known.attempts):
         if attempt.error:
             return attempt.error
     parked = await node.with_log(lambda log: log.find_parked(ids_of([task_id])))
     return parked[0].reason if parked else "no reason is recorded"
 
 
-async def _attempts(node: NodeApi, task_id: TaskId) -> tuple[tuple[Attempt, ...], dict[str, str]]:
+async def who_runs(node: NodeApi, task_id: TaskId) -> TaskId:
+    """Returns the lead of a merged task as far as this node knows it, and any other task itself."""
     mine = await local_history(node, task_id)
-    if any(attempt.ending is Ending.DONE for attempt in mine.attempts):
-        return mine.attempts, {}
+    lead = recorded_lead(node.ledger.describe(task_id).state, mine.events, mine.attempts)
+    return acting_for(node.ledger, task_id) if lead is None else lead
+
+
+async def failed_lead(node: NodeApi, task_id: TaskId) -> TaskId | None:
+    """Returns the lead of a task that was cancelled because its lead has failed; None for any other task."""
+    if not node.ledger.describe(task_id).by.startswith(LEAD_FAILED):
+        return None
+    known, _ = await _recorded(node, task_id)
+    return recorded_lead("cancelled", known.events, known.attempts)
+
+
+async def _recorded(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[str, str]]:
+    """Asks this node, the others, and PostgreSQL, until one of them knows how the task has ended."""
+
+    def has_lead(known: TaskHistory) -> bool:
+        return recorded_lead(node.ledger.describe(task_id).state, known.events, known.attempts) is not None
+
+    mine = await local_history(node, task_id)
+    if has_lead(mine) or any(attempt.ending is Ending.DONE for attempt in mine.attempts):
+        return mine, {}
     histories, silent = await _ask_histories(node, task_id)
-    attempts = _united([mine, *histories])[0]
-    if attempts:
-        return attempts, silent
+    known = TaskHistory(*_united([mine, *histories]))
+    if known.attempts or has_lead(known):
+        return known, silent
     old, away = await _database_history(node, task_id)
-    return old.attempts, silent | away
+    return TaskHistory(*_united([known, old])), silent | away

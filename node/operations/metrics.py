@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from typing import Any
 
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.message.times import wall_ms
@@ -78,6 +79,8 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
     unserved = unserved_queues(node, set(status.unserved))
     return {
         "attempts_total": none_yet | counts.attempts,
+        "tasks_merged_total": {name: 0 for name, info in handlers.items() if _merges(info.per)}
+        | counts.merged,
         "killed_at_ttr_total": {name: each.killed for name, each in stats.items()},
         "task_duration_seconds": {name: each.durations for name, each in stats.items()},
         "task_lateness_seconds": counts.lateness,
@@ -91,6 +94,10 @@ def _of_tasks(node: NodeApi, status: LocalStatus) -> Found:
             counts.queue(name): int(name in unserved) for name in sorted(queues.union(unserved))
         },
     }
+
+
+def _merges(per: str) -> bool:
+    return (rule := parse_rule(per)) is not None and rule.merges
 
 
 def _of_remote_workers(node: NodeApi, status: LocalStatus) -> Found:
@@ -109,7 +116,8 @@ def _of_remote_workers(node: NodeApi, status: LocalStatus) -> Found:
 def _of_ledger(node: NodeApi, now_ms: int) -> Found:
     ledger, counts = node.ledger, node.ledger.counts()
     values: dict[str, Any] = {
-        "ledger_tasks": {state: getattr(counts, state) for state in STATES},
+        "ledger_tasks": {state: getattr(counts, state) for state in STATES}
+        | {"executed": counts.executed - counts.spared, "merged": counts.merged + counts.spared},
         "suspects_total": node.counts.suspects,
         "rulings_total": node.counts.rulings,
         "schedule_fired_total": {name: known.fired for name, known in sorted(ledger.schedules.items())},

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice
+from operator import attrgetter
+
+import msgspec
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_RESUMED_MS, Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
+from oncekeeper.node.operations.delayed_tasks import without_number
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
 KEPT_MS = 5000
 LOOKED_AT = 100
+ROWS = 1000
 BYTES_MAX = 1 << 20
 
 
@@ -22,8 +29,13 @@ async def oldest_waiting(node: NodeApi, now_ms: int) -> dict[str, int]:
     looked_ms, found = node.counts.oldest
     if not 0 <= now_ms - looked_ms < KEPT_MS:
         views = node.local_status().partitions
+        numbers, before = [view.partition for view in views], node.counts.oldest_lines
         try:
             first = await node.with_log(lambda log: list(_first_unsettled(log, views)))
+            heads, node.counts.oldest_lines = await node.with_log(
+                lambda log: _of_lines(log, numbers, *before)
+            )
+            first += heads
         except LogUnusable:
             first = []  # the node says elsewhere what is wrong with its log
         found = by_queue(node.ledger, first, now_ms)
@@ -46,13 +58,44 @@ def _first_unsettled(log: TaskLog, views: Sequence[PartitionStatus]) -> Iterator
                     yield item
 
 
+def _of_lines(
+    log: TaskLog, partitions: Sequence[int], from_ms: int, oldest: Sequence[int]
+) -> tuple[list[Fetched], tuple[int, list[int]]]:
+    """Returns the first tasks of some values whose lines are in the store, and the last two arguments for the next
+    call. Runs in the log's thread.
+
+    The store does not know which of its rows is the oldest. So each call reads the next page, from the number
+    ``from_ms`` on, and once more the lines that were the ``oldest`` so far."""
+    delays = delays_of(log)
+    if delays is None or not (partitions := sorted(delays.paused_counts().keys() & partitions)):
+        return [], (0, [])
+    start = Delayed(max(from_ms, WHEN_ADMITTED_MS), -1, 0)
+    page = delays.due(partitions, 2 * WHEN_RESUMED_MS, start, ROWS)
+    # The first row of a line may be that of its running task, so take two.
+    lines = [list(islice(some, 2)) for _, some in islice(groupby(page, attrgetter("line")), LOOKED_AT)]
+    next_ms = lines[-1][0].line + 2 if len(page) == ROWS or len(lines) == LOOKED_AT else 0
+    lines += (delays.due(partitions, number + 1, Delayed(number, -1, 0), 2) for number in oldest)
+    heads = [
+        (row.line, msgspec.structs.replace(item, batch=without_number(item.batch)))
+        for row, item in fetch_heads(delays, sorted({row for line in lines for row in line}))
+        if isinstance(item, Fetched)
+    ]
+    of_queues = {item.batch.queue: line for line, item in sorted(heads, key=lambda each: -_since_ms(each[1]))}
+    return [item for _, item in heads], (next_ms, list(of_queues.values())[:LOOKED_AT])
+
+
+def _since_ms(item: Fetched) -> int:
+    # A task that a person has revived has a new place in the log, but its message still says when it was submitted
+    # first.
+    return max(item.stored_ms or item.batch.submitted_ms, item.batch.due_ms)
+
+
 def by_queue(ledger: Ledger, found: Iterable[Fetched], now_ms: int) -> dict[str, int]:
     oldest: dict[str, int] = {}
     for item in found:
         batch = item.batch
-        # Tasks that wait for others are not late. A task that a person has revived has a new place in the log, but
-        # its message still says when it was submitted first.
-        since = max(item.stored_ms or batch.submitted_ms, batch.due_ms)
+        # Tasks that wait for others are not late.
+        since = _since_ms(item)
         if (
             not batch.after
             and since <= min(now_ms, oldest.get(batch.queue, now_ms))

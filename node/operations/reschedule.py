@@ -45,16 +45,19 @@ from oncekeeper.log.delay_port import (
     Delayed,
     LogPosition,
     delays_of,
+    fetch_heads,
     has_no_time,
     store_of,
+    waits_for_value,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, MovableLog, TaskLog, UnknownAppend, Unsent
-from oncekeeper.message.envelope import ENQUEUED
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
 from oncekeeper.node.coordinator.delays import is_far_retry
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
+from oncekeeper.node.operations.delayed_tasks import without_number
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -140,6 +143,7 @@ async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
         with_log=node.with_log,
         tell=tell,
         wall_ms=wall_ms,
+        has_rule=lambda batch: bool(node.handlers.get(batch.handler, batch).per),
     )
     try:
         result = await steps.reschedule(task_id, due_ms)
@@ -192,9 +196,13 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
             return refusal(node, task_id, outcome, "reschedule")
         case NotDelayed():
             state = state_of(node.ledger, task_id)
+            if node.ledger.describe(task_id).into is not None:
+                return refusal(node, task_id, Outcome.MERGED, "reschedule")
             if state not in ("waiting", "delayed"):
                 return too_late(state, task_id, "reschedule")
             why = "cannot reschedule: it waits for its turn in its queue, and for no time"
+            if (place := node.ledger.values.places.get(task_id)) is not None and place.due_ms > wall_ms():
+                why = "cannot reschedule: its debounce decides when it starts"
             return ApiError(409, why, outcome="not delayed", state=state, id=id_text(task_id))
 
 
@@ -225,6 +233,8 @@ class Rescheduler:
     _with_log: WithLog
     _tell: Callable[[str, frozenset[int]], Awaitable[bool]]
     _wall_ms: Callable[[], int]
+    _has_rule: Callable[[TaskBatch], bool] = lambda batch: bool(batch.per)
+    """Whether the task waits in the line of its value when it is due."""
 
     async def reschedule(self, task_id: TaskId, due_ms: int) -> Result:
         """Takes all steps. Raises Unavailable, Unsent or LogUnusable if nothing was changed.
@@ -242,6 +252,8 @@ class Rescheduler:
             await self._barrier(PROPOSE_MS)
         if (refused := self._refused(task_id, known)) is not None:
             return refused
+        if await self._is_in_line(task_id, known):
+            return NotDelayed()
         hold = _Hold(self._ledger, self._propose, task_id)
         try:
             return await hold.take() or await self._under(hold, known, task_id, due_ms)
@@ -272,7 +284,25 @@ class Rescheduler:
         is_known = known.places or self._ledger.describe(task_id).state not in ("new", "unallocated")
         return NotDelayed() if is_known else NoSuchTask()
 
+    async def _is_in_line(self, task_id: TaskId, known: _Known) -> bool:
+        """Whether the task's time has come, and it has joined the line of its value. A hold would take it out of
+        the line, and later tasks of an order would overtake it."""
+        standing = self._ledger.describe(task_id)
+        if standing.why == "retry" and standing.due_ms > self._ledger.now_ms:
+            return False
+        if self._has_unused_place(task_id):
+            return True
+        due = await self._with_log(lambda log: _due_message(log, task_id, known, self._wall_ms()))
+        return due is not None and self._has_rule(due)
+
+    def _has_unused_place(self, task_id: TaskId) -> bool:
+        return (place := self._ledger.values.places.get(task_id)) is not None and not place.was_claimed
+
     async def _under(self, hold: _Hold, known: _Known, task_id: TaskId, due_ms: int) -> Result:
+        if self._has_unused_place(task_id):
+            # It became due before the hold began. With a new time, it would hold back its value until then.
+            late = await hold.give_back()
+            return late if isinstance(late, TooLate) else NotDelayed()
         kept = await self._with_log(lambda log: _keep(log, known, task_id, due_ms))
         if not kept.stands:
             late = await hold.give_back()
@@ -429,6 +459,18 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
     places = log.find(task_id)
     open_places = [place for place in places if place.offset >= committed.get(place.partition, 0)]
     return _Known(places=places, open_places=open_places, is_passed=not open_places)
+
+
+def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> TaskBatch | None:
+    """Returns the message of a delayed task if its time has come."""
+    delays = store_of(log)
+    rows = delays.find(task_id)
+    if timed := [row for row in rows if not has_no_time(row.due_ms)]:
+        found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
+        return next((item.batch for _, item in found if isinstance(item, Fetched)), None)
+    is_in_line = any(waits_for_value(row.due_ms) for row in rows)
+    batches = (without_number(place.batch) for place in known.places)
+    return next((batch for batch in batches if is_in_line or batch.due_ms <= now_ms), None)
 
 
 class _Kept(msgspec.Struct, frozen=True):

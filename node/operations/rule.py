@@ -37,6 +37,7 @@ _OUTCOMES = {
     Outcome.HELD: "running",
     Outcome.CANCELLED: "cancelled",
     Outcome.DEAD: "dead",
+    Outcome.MERGED: NO_SUSPECT,
     Outcome.UNALLOCATED: "unknown",
 }
 

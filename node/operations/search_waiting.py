@@ -10,7 +10,17 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, delays_of, has_no_time, store_of
+from oncekeeper.log.delay_port import (
+    WHEN_ADMITTED_MS,
+    WHEN_RESUMED_MS,
+    Delayed,
+    LogPosition,
+    delays_of,
+    has_no_time,
+    store_of,
+    waits_for_value,
+    when_admitted,
+)
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -21,9 +31,11 @@ from oncekeeper.node.operations.before import FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.census import due_ms_of, open_states
 from oncekeeper.node.operations.delayed_tasks import (
     CURSOR,
+    IN_LINES,
     PAUSED,
     DelayedCursor,
     delayed_page,
+    page_of_places,
     parse_cursor,
     stored_due_ms,
 )
@@ -86,6 +98,8 @@ async def _page(node: NodeApi, wanted: WantedTasks) -> Found:
     may_be_untimed = wanted.state != "delayed" or node.ledger.counts().retrying
     is_last = has_no_time(parse_cursor(wanted.after).after.due_ms) or not may_be_untimed
     after = "0.0" if is_last else str(PAUSED)
+    if wanted.state == "running" and is_last and not waits_for_value(parse_cursor(wanted.after).after.due_ms):
+        after = str(IN_LINES)
     if len(rows) == wanted.limit:
         return rows, after
     rest = msgspec.structs.replace(wanted, after=after, limit=wanted.limit - len(rows))
@@ -100,7 +114,15 @@ async def _of_store(node: NodeApi, wanted: WantedTasks) -> Found:
     if has_no_time(begin.after.due_ms):
         until_ms, takes_most = 2 * WHEN_RESUMED_MS, takes_most and wanted.state == "waiting"
     rows_max = wanted.limit + 1 if takes_most else ROWS_LOOKED_AT
-    found, following = await node.with_log(lambda log: delayed_page(log, until_ms, begin.after, rows_max))
+    # There may be millions of tasks in the lines of values. None is blocked, and those that run have a place.
+    if wanted.state in ("blocked", "running"):
+        until_ms = min(until_ms, WHEN_ADMITTED_MS - 1)
+    if wanted.state == "running" and waits_for_value(begin.after.due_ms):
+        running = (each for each in node.ledger.values.places.values() if each.is_running)
+        places = [Delayed(when_admitted(each.key), each.partition, each.offset) for each in running]
+        found, following = await node.with_log(lambda log: page_of_places(log, places, begin.after, rows_max))
+    else:
+        found, following = await node.with_log(lambda log: delayed_page(log, until_ms, begin.after, rows_max))
     rows: list[tuple[Delayed, TaskRow]] = []
     cursor = begin
     from_log = await _from_log(node, wanted, (item for _, item in found if isinstance(item, Fetched)))

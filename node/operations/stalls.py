@@ -17,7 +17,8 @@ group has moved if the witness has left it. So the watch adds no cost to running
 over the slices in memory. Of the tasks that are not in memory, it reads only the first ones, and only where the
 log has not moved.
 
-Tasks that wait for other tasks are in blocked.py. The watch only reads: a bug here cannot run or lose a task.
+Tasks that wait for other tasks are in blocked.py, and those that wait behind a task of their value in
+held_values.py. The watch only reads: a bug here cannot run or lose a task.
 """
 
 from __future__ import annotations
@@ -29,21 +30,24 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, S
 from typing import NamedTuple
 
 import msgspec
-from attrs import define, field
+from attrs import Factory, define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.node.operations.blocked import BlockedTasks
+from oncekeeper.node.operations.held_values import HeldValues
 from oncekeeper.node.operations.why import limit_in_the_way
 from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.metrics import NodeCounts
-from oncekeeper.node.telemetry.stall import Stall, by_cause
+from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.text.words import span_text
 from oncekeeper.worker.messages import ttr_text
@@ -54,6 +58,8 @@ LOOKS = 12
 """How many looks there are in ``stall_ms``."""
 OUTBOX_S = 5.0
 DUE_ROWS = 100
+IN_LINE_MAX = 200
+"""Of the slices of one handler that wait for their values, a look checks this many."""
 BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
 """With this many tasks in memory, a node may read no more until they have run."""
@@ -91,6 +97,8 @@ class StallWatch:
     _look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]] | None = None
     _lacks_worker: Callable[[str, str], str] = lambda queue, handler: ""
     """As ``NodeApi.lacks_worker``."""
+    _shows_values: Callable[[], bool] = lambda: False
+    """As in ``HeldValues``."""
 
     stalls: tuple[Stall, ...] = field(default=(), init=False)
     """What the last look has found."""
@@ -101,6 +109,12 @@ class StallWatch:
     _places: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
     """Where the first tasks in the log were at the last look."""
     _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
+    _held: HeldValues = field(
+        default=Factory(
+            lambda self: HeldValues(self._node, self._stall_ms, self._shows_values), takes_self=True
+        ),
+        init=False,
+    )
 
     async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         while True:
@@ -118,10 +132,12 @@ class StallWatch:
         try:
             firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
             await self._blocked.look(self._node, [view.partition for view in views], self._coordinator.flows)
+            held = await self._held.look([view.partition for view in views])
         except LogUnusable as error:  # then all else waits for the log, too
             groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
         else:
             groups += (_Group(key, None, stall) for key, stall in self._blocked.stalls.items())
+            groups += (_Group(stall.cause, stall.task, stall) for stall in held)
             if self._coordinator.session:
                 groups += self._of_tasks(firsts, now_ms)
         self.stalls = tuple(self._stuck(groups, now_ms))
@@ -134,8 +150,7 @@ class StallWatch:
             if task_id in process.tasks and (stall := self._stuck_groups.get(_frozen_name(process))):
                 return stall
         piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
-        # The example of "ttr" is not stuck: it has ended, or is tried again.
-        stalls = (stall for stall in self._stuck_groups.values() if stall.cause != "ttr")
+        stalls = (stall for stall in self._stuck_groups.values() if stall.cause not in _NOT_OF_EXAMPLE)
         named = (stall for stall in stalls if stall.task == id_text(task_id))
         return next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
 
@@ -163,7 +178,10 @@ class StallWatch:
             )
         yield from _of_run_times(at_work)
         for (queue, handler, state), some in alike.items():
-            if state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
+            if state is SliceState.IN_LINE:
+                some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_place(piece)]
+                is_well = not some or self._is_stopped(queue) or (self._counts.queue(queue), handler) in moved
+            elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
                 is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
             elif state is SliceState.RUNNING:
                 is_well = handler in at_work.handlers or handler in at_work.overdue
@@ -195,6 +213,18 @@ class StallWatch:
             return bool(lane.by_queue)
         reserved = sum(limit.reserved for limit in ledger.limits.by_scope.values())
         return lane.room(handler, False, now_ms, reserved) <= 0
+
+    def _could_get_place(self, piece: TaskSlice) -> bool:
+        """Whether the task's value has a free place, and no task of its handler waits with one."""
+        values, handler, info = (
+            self._node.ledger.values,
+            piece.batch.handler,
+            self._coordinator.lanes.info(piece),
+        )
+        rule = parse_rule(piece.batch.per if info is None else info.per)
+        if rule is None or values.unclaimed.get((piece.partition, handler)):
+            return False
+        return bool(values.free(value_keys(rule, handler, piece.bodies[:1])[0], rule))
 
     def _is_stopped(self, queue: str) -> bool:
         return self._node.ledger.paused(queue) or queue in self._coordinator.unserved_queues
@@ -260,8 +290,10 @@ class StallWatch:
                 yield self._group((first.partition, first.offset), [first], SliceState.READY)
 
 
-_AT_ONCE = frozenset({"cancelled", "circle", "dead", "refused", "ttr", "unlisted"})
+_AT_ONCE = frozenset({"cancelled", "circle", "dead", "refused", "ttr", "unlisted"}) | OF_VALUES
 """These causes are reported at once, because waiting cannot end them."""
+_NOT_OF_EXAMPLE = OF_VALUES | {"ttr"}
+"""The task that these stalls name is not stuck: it holds back others, has ended, or is tried again."""
 
 
 def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:

@@ -107,6 +107,9 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """Those of the waiting tasks that wait only for their queue to be resumed."""
     dependent: int = 0
     """Those of the waiting tasks that wait for other tasks."""
+    merged: int = 0
+    """Tasks that never run, because another one stands for them (`unique`, `debounce`). `tasks` leaves them out.
+    If that task fails, they count as cancelled instead."""
     estimated: bool = False
     """Whether there were too many tasks to count the waiting, delayed and running ones exactly."""
     faults: Faults = {}
@@ -183,7 +186,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
     return StatusAnswer(
         tasks={
             "waiting": whole.waiting + parked, "delayed": whole.delayed, "running": whole.running,
-            "suspect": counts.suspect, "executed": counts.executed, "dead": counts.dead,
+            "suspect": counts.suspect, "executed": counts.executed - counts.spared, "dead": counts.dead,
             "cancelled": counts.cancelled,
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
@@ -195,6 +198,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         outbox=max(filter(None, in_outbox), default=None if None in in_outbox else 0),
         stuck=by_cause(stall for report in reports for stall in report.stalls),
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
+        merged=counts.merged + counts.spared,
         remote_workers=summary_of(worker_rows(node)) if has_remote_workers(node) else None,
         held_schedules=[
             HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)

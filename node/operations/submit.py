@@ -40,7 +40,7 @@ AFTER_LOOKED_UP = 20
 IDS_MAX = 1_048_576  # of one call of allocate()
 
 # The ledger has decided these tasks: their message is in the log already, or is no longer needed.
-_DECIDED = (Outcome.EXECUTED, Outcome.HELD, Outcome.SUSPECT, Outcome.CANCELLED, Outcome.DEAD)
+_DECIDED = (Outcome.EXECUTED, Outcome.HELD, Outcome.SUSPECT, Outcome.CANCELLED, Outcome.DEAD, Outcome.MERGED)
 
 
 class IdBlocks:

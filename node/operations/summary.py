@@ -50,6 +50,7 @@ _DECIDED_BY = {
 
 def shown_state(facts: Facts) -> str:
     """Returns the state as people see it, with "paused", "blocked" and "retrying" as states of their own."""
+    facts = facts.lead or facts
     if facts.state == "delayed" and facts.standing.why == "retry":
         return "retrying"
     # As in lists and counts, only the task right behind the failed one is blocked. Later ones are waiting.
@@ -60,6 +61,11 @@ def shown_state(facts: Facts) -> str:
 
 
 def summary(facts: Facts) -> list[str]:
+    if facts.lead is not None:
+        handler = f" ({name})" if (name := facts.handler or facts.lead.handler) else ""
+        merged = f"Task {id_text(facts.id)}{handler} was merged into task {id_text(facts.lead.id)}."
+        first, *rest = summary(facts.lead)
+        return [f"{merged} {first}", *rest]
     match facts.state:
         case "executed":
             more, *lines = _executed(facts)
@@ -86,6 +92,8 @@ def summary(facts: Facts) -> list[str]:
         )
     elif facts.unreachable:
         lines.append(f"{with_and(facts.unreachable)} did not answer, so something may be missing here.")
+    elif facts.value is not None and facts.value.holds:
+        lines.insert(1, facts.value.holds)
     return lines
 
 
@@ -215,6 +223,9 @@ def _waiting(facts: Facts) -> Iterator[str]:
     if facts.state == "delayed":
         what = f"attempt {now.attempt}" if now.attempt > 1 else "it"
         yield f": {what} is due {f'in {span_text(facts.due_in_ms)}' if facts.due_in_ms else 'now'}"
+        if facts.value is not None and facts.value.waits:
+            yield from (facts.value.waits, queue)
+            return
         yield _failure(facts) or waits_for(facts.before)
         sooner = f"To run it now: oncekeeper task reschedule {id_text(facts.id)} --delay 0s"
         yield queue or (sooner if state == "delayed" and facts.due_ms and facts.before is None else "")
@@ -230,7 +241,7 @@ def _waiting(facts: Facts) -> Iterator[str]:
         usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
     else:
         usual = "It starts when a worker is free, and the tasks before it in the queue have started."
-    yield queue or facts.limit or _stuck(facts) or usual
+    yield queue or (facts.value and facts.value.waits) or facts.limit or _stuck(facts) or usual
     since = _ago(facts, facts.submitted_ms)
     yield _failure(facts) or (since and f"It was submitted{since}.")
 

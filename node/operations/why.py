@@ -20,6 +20,8 @@ from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.operations.limits_of_task import TaskLimit
+from oncekeeper.node.operations.merged_tasks import recorded_lead
+from oncekeeper.node.operations.value_of_task import ShownValue
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
@@ -87,6 +89,18 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     limits: tuple[TaskLimit, ...] = ()  # if it waits
     lacks_worker: str = ""  # why no remote worker can get it now
     is_out_of_reach: bool = False  # the remote worker that runs it
+    value: ShownValue | None = None
+    lead: Facts | None = None  # the task that stands for this one; ``state`` is then its state
+
+
+def lead_of(facts: Facts) -> TaskId | None:
+    """Returns the task that stands, or stood, for a merged one."""
+    into = facts.standing.into
+    return recorded_lead(facts.state, facts.events, facts.attempts) if into is None else into
+
+
+def with_lead(facts: Facts, lead: Facts) -> Facts:
+    return msgspec.structs.replace(facts, state=lead.state, lead=lead)
 
 
 STUCK = "finds that it is stuck. "
@@ -119,7 +133,11 @@ _FREED = {
 
 def story(facts: Facts) -> list[str]:
     """Returns sentences in the order in which things happened. The last ones tell the present state."""
+    if facts.lead is not None:
+        return [*_submission(facts), *_merging(facts, id_text(facts.lead.id)), *story(facts.lead)]
     told = [*_submission(facts), *_unrecorded(facts), *_history(facts), *_now(facts)]
+    if facts.value is not None and facts.value.holds:
+        told.append(facts.value.holds)
     if facts.state in ("waiting", "delayed", "running", "suspect"):
         # A node may have read another copy of a claimed task. It finds that out only when it tries to claim it.
         is_claimed = facts.state in ("running", "suspect")
@@ -180,6 +198,16 @@ def _submission(facts: Facts) -> Iterable[str]:
 
 
 # --- what happened ------------------------------------------------------------------------------------------
+
+
+def _merging(facts: Facts, lead: str) -> Iterable[str]:
+    same = f", because both are for {facts.value.text}" if facts.value is not None else ""
+    yield f"It was merged into task {lead}{same}. It does not run, and has that task's state and result."
+    if facts.standing.state == "cancelled":
+        yield (
+            f"When task {lead} failed or was cancelled, this one was cancelled for the tasks that wait for it. "
+            f"After `oncekeeper task retry {id_text(facts.id)}` it runs itself, with its own arguments."
+        )
 
 
 def _unrecorded(facts: Facts) -> Iterable[str]:
@@ -280,6 +308,8 @@ def _event(event: RecordedEvent, told: dict[int, str]) -> Iterable[str]:
             yield f"It was closed{at}{by_whom(event.by)}{because(event.reason)}."
         case EventKind.CANCELLED:
             yield f"It was cancelled{at}{by_whom(event.by)}."
+        case EventKind.MERGED:
+            yield f"It was merged into task {event.by}, and ended with that task{at}."
         case EventKind.REVIVED:
             yield f"It was allowed to run again{at}{by_whom(event.by)}, from attempt 1."
 
@@ -368,6 +398,7 @@ def _now(facts: Facts) -> Iterable[str]:
             due = f", due in {span_text(facts.due_in_ms)}" if facts.due_in_ms else ""
             freed = _FREED.get(now.why, "It is not due yet.")
             before = f" {waits_for(facts.before)}" if facts.before else ""
+            freed = (facts.value and facts.value.waits) or freed
             yield f"{freed} It waits for attempt {now.attempt or 1}{due}.{before}{paused}"
         case "waiting":
             freed = _FREED.get(now.why, "")
@@ -376,7 +407,7 @@ def _now(facts: Facts) -> Iterable[str]:
                 not place.passed for place in facts.places
             ):
                 ready += " It is still in the log: its node takes the tasks before it first."
-            ready = facts.limit or ready
+            ready = (facts.value and facts.value.waits) or facts.limit or ready
             if facts.parked and all(place.passed for place in facts.places):
                 ready = "It is being put back into the log, to be claimed from there."
             yield f"{freed} {waits_for(facts.before) or ready}{paused}".strip()

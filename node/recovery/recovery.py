@@ -110,7 +110,7 @@ PAGE_BYTES = 64 << 20
 PAGE = 1000
 WAIT_S = 0.1
 BY: Final = "restore"
-ENDED: Final = frozenset((Outcome.EXECUTED, Outcome.CANCELLED))
+ENDED: Final = frozenset((Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED))
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,7 +363,7 @@ class Recovery:
         dead, held = [], []
         for task in tasks:
             known = self.ledger.describe(task.id)
-            if known.held_by or known.state in ("executed", "cancelled", "unallocated"):
+            if known.held_by or known.state in ("executed", "cancelled", "merged", "unallocated"):
                 continue
             if task.kind != "dead" or known.state not in ("new", "dead"):
                 held.append(task.id)

@@ -34,6 +34,7 @@ class NodeCounts:
         self.request_times: defaultdict[str, Histogram] = defaultdict(Histogram)  # by route
         self.suspects: Counter[str] = Counter()  # by reason
         self.rulings: Counter[tuple[str, str]] = Counter()  # by source and verdict
+        self.merged: Counter[str] = Counter()  # by handler
         self.waits: defaultdict[str, Histogram] = defaultdict(Histogram)  # by queue, until handed to a worker
         self.lateness = Histogram()  # the same of delayed tasks only
         self.loop_lags = Histogram()  # how much too late the event loop woke a timer
@@ -45,6 +46,7 @@ class NodeCounts:
         self.certificate_ends_s = 0  # epoch; 0: there is none
         self.disks: dict[str, str] = {}  # what is stored there, and a path on it
         self.oldest: tuple[int, dict[str, int]] = 0, {}  # see node/operations/oldest.py
+        self.oldest_lines: tuple[int, list[int]] = 0, []  # the same
         self.untimed_shares: dict[tuple[int, int], tuple[float, float]] = {}  # see node/operations/backlog.py
         self.pace = 0.0, 0, False  # see node/operations/backlog.py
         self.census: Any = None  # see node/operations/queues.py
@@ -152,6 +154,7 @@ histogram task_wait_seconds{queue}                  how long due tasks waited fo
 counter   tasks_appended_total                      tasks that were written to the log (the same on all nodes)
 gauge     tasks_delayed                             tasks whose time has not come, in the node's partitions
 gauge     tasks_dependent                           tasks that wait for other tasks, in the node's partitions
+counter   tasks_merged_total{handler}               merged tasks that have ended (the same on all nodes)
 gauge     tasks_paused                              tasks whose queue a person has paused, in the node's partitions
 gauge     tasks_running                             tasks that the node has claimed
 gauge     tasks_stuck{cause}                        lower bound of the tasks that cannot move without a person

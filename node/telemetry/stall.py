@@ -75,6 +75,18 @@ CAUSES: Final = {
         "The cluster has refused tasks of the outbox",
         "They will not run, whatever their handles say. Submit them in another way, and delete their rows.",
     ),
+    "dead_first": Advice(
+        "Dead letters hold back the later tasks of their values",
+        "Run it again with `oncekeeper task retry ID`, or give it up with `oncekeeper task close ID`.",
+    ),
+    "doubt_first": Advice(
+        "Tasks in doubt hold back the later tasks of their values",
+        "Find out whether it took effect, and say so with `oncekeeper suspect rule ID`.",
+    ),
+    "long_first": Advice(
+        "Tasks have held back the later tasks of their values for long",
+        "Mend what keeps it from ending, or stop it with `oncekeeper task cancel ID --running`.",
+    ),
     "unknown": Advice(
         "Tasks wait for a task that nobody knows",
         "It was never committed, or ended too long ago. Cancel them; if it has run, submit them without `after`.",
@@ -93,6 +105,8 @@ CAUSES: Final = {
 """The most harmful first."""
 WAY_OUT = "Start the nodes that are down; if most are lost for good, run `oncekeeper cluster recover`"
 """What a person can do if no task moves, because there is no majority."""
+OF_VALUES: Final = frozenset({"dead_first", "doubt_first", "long_first"})
+"""For these causes, a stall counts the tasks that hold back others, and not those behind them."""
 OF_OUTBOX: Final = frozenset({"outbox", "stray", "refused"})
 """The causes in the outbox, whose rows all nodes see alike. For other causes, each node sees the tasks of its own
 partitions."""
@@ -122,5 +136,6 @@ def told(stall: Stall) -> Advice:
     title, remedy = CAUSES.get(stall.cause) or Advice(f"Tasks are stuck ({stall.cause})", "")
     of = f" of {', '.join(stall.handlers[:4])}{' …' * (len(stall.handlers) > 4)}" if stall.handlers else ""
     count = f"At least {stall.tasks:,} task{'s' * (stall.tasks != 1)}{of}." if stall.tasks else ""
+    remedy = remedy.replace(" ID", f" {stall.task}") if stall.cause in OF_VALUES else remedy
     detail = stall.detail.rstrip(".") + "." if stall.detail else ""
     return Advice(title, " ".join(filter(None, (count, detail, remedy))))

@@ -580,6 +580,7 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
 
     ids: Ids
     into: TaskId
+    had_place: bool = False  # with debounce: they had the place that ``into`` has now
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):

@@ -190,6 +190,7 @@ def _retire(state: LedgerState, step: int) -> None:
     attempt has left."""
     note_ends(state)
     state.executed.retire(state.now_ms)
+    state.values.retire(state.executed.generation_starts)
     for expired in state.retiring.numbers():
         if expired >= step:
             return

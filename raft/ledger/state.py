@@ -46,7 +46,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.tokens import Tokens
-from oncekeeper.raft.ledger.value_table import ValueTable
+from oncekeeper.raft.ledger.value_table import LEAD_FAILED, ValueTable
 
 TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
 
@@ -222,6 +222,7 @@ class Counts(msgspec.Struct, frozen=True):
     retrying: int
     allocated: int
     merged: int = 0
+    spared: int = 0  # those of ``executed`` that were merged, and never ran
 
 
 class LedgerState:
@@ -341,8 +342,9 @@ class LedgerState:
                 self.events.append(MergeEnded(part, lead.id, lead.handler, new is None))
                 if new is None:
                     self.execute(part, count, value)
+                    self.values.spare(part, self.executed.generation_starts)
                 else:
-                    by = f"the failure of task {id_text(lead.id)}"
+                    by = LEAD_FAILED + id_text(lead.id)
                     self._move(part, count, value, Cancelled(0, by, self.now_ms))
                     self.events.append(Deleted(part, by))
 
@@ -502,6 +504,7 @@ class LedgerState:
             retrying=self.numbers[Waiting],
             allocated=self.next_id - 1,
             merged=self.numbers[MergedTask],
+            spared=self.values.spared.total(),
         )
 
     # --- checks of commands -----------------------------------------------------------------------------------

@@ -30,6 +30,9 @@ PLACES_MAX = 1_048_576
 STARTS_MAX = 8_388_608
 RUNNING_LOOK_MS = 50
 RATE_LOOK_MS_MAX = 600_000
+FOR_EVER = -1
+LEAD_FAILED = "the failure of task "
+"""With an id behind it: who has cancelled a merged task."""
 
 
 class ValuePlace(msgspec.Struct, array_like=True, gc=False):
@@ -68,6 +71,7 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
     places: tuple[ValuePlace, ...] = ()
     starts: tuple[StartGroup, ...] = ()
     merges_given: int = 0
+    spared: tuple[tuple[int, int], ...] = ()
 
 
 class ValueTable:
@@ -79,6 +83,9 @@ class ValueTable:
         self.leads: dict[int, ValuePlace] = {}
         """By ``ValuePlace.merge``."""
         self.merges_given = row.merges_given
+        self.spared = Counter(dict(row.spared))
+        """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
+        generation, because the set forgets them with it; range ids under FOR_EVER."""
         self.starts = RecentStarts(row.starts)
         self.freed: list[bytes] = []
         """The values for which the proposal that is being applied may have made a place free."""
@@ -86,7 +93,8 @@ class ValueTable:
             self.add(place)
 
     def row(self) -> ValuesRow:
-        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given)
+        spared = tuple(sorted(self.spared.items()))
+        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given, spared)
 
     # --- questions --------------------------------------------------------------------------------------------
 
@@ -183,6 +191,17 @@ class ValueTable:
             self.merges_given = place.merge = self.merges_given + 1
             self.leads[place.merge] = place
         return place.merge
+
+    def spare(self, ids: Ids, generations: list[int]) -> None:
+        """These merged tasks were added to the executed set, whose generations began at these times."""
+        self.spared[FOR_EVER] += len(ids) - len(ids.keys)
+        if ids.keys:
+            self.spared[generations[-1]] += len(ids.keys)
+
+    def retire(self, generations: list[int]) -> None:
+        """The executed set has only these generations left."""
+        for start_ms in self.spared.keys() - {FOR_EVER, *generations}:
+            del self.spared[start_ms]
 
     def started(self, ids: Ids, fence: int, within_ms: int) -> None:
         """These ids were granted, and start up to ``within_ms`` after their node asked."""

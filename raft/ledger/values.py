@@ -101,11 +101,11 @@ def _merge(state: LedgerState, new: ValuePlace, old: ValuePlace) -> Outcome:
     new.is_open, new.merge, new.since_ms = True, old.merge, old.since_ms
     new.first_ms, new.last_ms = min(old.first_ms, new.first_ms), max(old.last_ms, new.last_ms)
     values.add(new)
-    _merge_into(state, old.id, new)
+    _merge_into(state, old.id, new, had_place=True)
     return Outcome.SETTLED
 
 
-def _merge_into(state: LedgerState, task_id: TaskId, lead: ValuePlace) -> None:
+def _merge_into(state: LedgerState, task_id: TaskId, lead: ValuePlace, had_place: bool = False) -> None:
     ids = ids_of([task_id])
     state.move(ids, 1, state.states.get(task_id), MergedTask(0, state.values.merge_number(lead)))
-    state.events.append(TasksMerged(ids, lead.id))
+    state.events.append(TasksMerged(ids, lead.id, had_place))

@@ -62,6 +62,8 @@ PURE = (
     "node/operations/summary.py",
     "node/operations/why.py",
     "node/operations/limits_of_task.py",
+    "node/operations/merged_tasks.py",
+    "node/operations/value_of_task.py",
     "worker/failure_watch.py",
     "worker/messages.py",
     "worker/room.py",

@@ -8,6 +8,7 @@ const BLOCKED = "oncekeeper task list --state blocked";
 const ID = /(k[0-9a-f]{32}|\d{1,19})/;
 const PIECE = new RegExp(
   [
+    /(?<value>(?<=\w=)"(?:[^"\\]|\\.)*")/.source, // a user's text, such as that of account="task 7", stays text
     /(?<day>\d{4}-\d\d-\d\d) (?<clock>\d\d:\d\d:\d\d\.\d{3}) UTC/.source,
     /(?<=: )(?<command>oncekeeper [a-z].*)$/.source,
     /`(?<quoted>[^`]+)`/.source,
@@ -22,9 +23,9 @@ export function Sentence({ text, of }: { text: string; of?: string }) {
   const pieces: ComponentChildren[] = [];
   let at = 0;
   for (const match of text.matchAll(PIECE)) {
-    const { day, clock, command, quoted, id, ids = "" } = match.groups ?? {};
+    const { value, day, clock, command, quoted, id, ids = "" } = match.groups ?? {};
     const moment = `${day}T${clock}Z`;
-    if (id ? id === of : day && Number.isNaN(Date.parse(moment))) continue;
+    if (value || (id ? id === of : day && Number.isNaN(Date.parse(moment)))) continue;
     pieces.push(text.slice(at, match.index));
     if (day) pieces.push(<time title={fullTime(moment)}>{time(moment, 12)}</time>);
     else if (command === BLOCKED) pieces.push(<a class="link" href={`#/${search("state:blocked")}`}>view blocked tasks</a>);

@@ -6,7 +6,7 @@ import { number, span } from "./format";
 import { TaskGraph } from "./graph";
 import { TaskLogs } from "./logs";
 import { NoteOn, useNotes } from "./notes";
-import { Act, At, Card, Copy, Fact, Json, Missing, shownState, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
+import { Act, At, Card, Copy, Fact, Id, Json, Missing, shownState, StateOf, Trouble, useAsked, useKeys, WORDS } from "./parts";
 import { write } from "./query";
 import { act, cannotAct, go, reason, search, soon, tell } from "./state";
 import type { Attempt, Handler, LeftOut, Task } from "./types";
@@ -79,7 +79,9 @@ const STOPPED: Record<string, string> = {
 
 /** Has only the buttons that fit the task's state. */
 function Actions({ task, again }: { task: Task; again: () => void }) {
-  const path = `v1/tasks/${task.id}`;
+  // A merged task shows the state of the task that runs in its place, so the buttons act on that one.
+  const id = task.merged_into ?? task.id;
+  const path = `v1/tasks/${id}`;
   const retry = () => void act(`${path}/retry`, "The task will run again").then(again);
   const cancel = () =>
     soon("The task will be cancelled", async () => {
@@ -102,7 +104,7 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
   return (
     <div class="acts">
       {task.state === "suspect" && task.held && (
-        <Act kind="main" onClick={() => go(`suspects?id=${task.id}`)}>
+        <Act kind="main" onClick={() => go(`suspects?id=${id}`)}>
           Decide
         </Act>
       )}
@@ -111,7 +113,7 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
           Retry
         </Act>
       )}
-      {task.state === "dead" && <CloseLetters ids={[task.id]} done={again} />}
+      {task.state === "dead" && <CloseLetters ids={[id]} done={again} />}
       <Act
         onClick={() => go(`submit?like=${task.id}`)}
         not={task.body === null && !task.body_left_out ? "Its arguments are no longer stored." : null}
@@ -150,6 +152,21 @@ function Facts({ task }: { task: Task }) {
           <a class="link" href={`#/${search(write({ state: task.state, queue: task.queue }))}`}>
             {task.queue}
           </a>
+        </Fact>
+      )}
+      {task.value && <Fact name="Value">{task.value.text}</Fact>}
+      {task.merged_into && (
+        <Fact name="Merged into">
+          <Id id={task.merged_into} />
+        </Fact>
+      )}
+      {task.value?.behind[0] && (
+        <Fact name="Waits behind">
+          {task.value.behind.map((id) => (
+            <span key={id}>
+              <Id id={id} />{" "}
+            </span>
+          ))}
         </Fact>
       )}
       {priority != null && <Fact name="Priority">{priority}</Fact>}

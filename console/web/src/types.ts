@@ -68,6 +68,7 @@ export interface Handler {
   priority?: number;
   retries: number;
   on_doubt: "rerun" | "check" | "skip" | "hold";
+  rule?: string | null; // what holds for each value of its arguments
   measured: { length: string; why: string; tasks: number; mean_ms: number; memory_bytes?: number | null };
 }
 
@@ -214,6 +215,8 @@ export interface Task extends Gathered {
   attempts: Attempt[];
   progress: { done: number; total: number; note: string } | null;
   state_name?: string; // nodes of earlier releases lack this and `summary`
+  merged_into?: string | null; // then the state and the attempts are those of that task
+  value?: { text: string; behind: string[] } | null;
   summary?: string[];
   story: string[];
 }

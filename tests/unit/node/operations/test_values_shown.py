@@ -1,0 +1,182 @@
+"""What is told of tasks with a rule for their value, in the in-memory cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+from oncekeeper import App, InDoubt, current_task
+from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
+from oncekeeper.chaos.testing.schedules import _Node
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import TaskFailed
+from oncekeeper.node.history import model
+from oncekeeper.node.history.model import EventKind
+from oncekeeper.node.http.tasks import for_submitter, view
+from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
+from oncekeeper.node.operations.oldest import _of_lines, by_queue
+from oncekeeper.node.operations.summary import summary
+from oncekeeper.node.operations.value_of_task import rule_text
+from oncekeeper.raft.ledger.value_table import ValueTable
+
+app = App("shown", retries=0)
+STALL_MS = 1000
+MERGED_A_ROW = 10
+
+
+def act(text: str) -> str:
+    if text == "fail":
+        raise ValueError("secret: fail")
+    if text == "doubt":
+        raise InDoubt("no answer")
+    return text
+
+
+@app.task(per="account", ordered=True, on_doubt="hold")
+def book(account: int, text: str) -> str:
+    return act(text)
+
+
+@app.task(per="account", ordered=True, retries=1, retry_delay="1h", on_doubt="hold")
+def charge(account: int, text: str) -> str:
+    return act(text)
+
+
+@app.task(per="tenant", rate="1/h", on_doubt="rerun")
+def export(tenant: str) -> None: ...
+
+
+@app.task(per="doc", debounce="1m", keep_result=True, on_doubt="hold")
+def save(doc: int, text: str) -> str:
+    return act(text)
+
+
+@app.task(on_doubt="rerun")
+def report() -> list[str]:
+    return current_task().after.results(save)
+
+
+@pytest.fixture
+def cluster() -> Iterator[InMemoryCluster]:
+    with InMemoryCluster(nodes=1, partitions=2) as running:
+        running.use(app)
+        yield running
+
+
+def held(cluster: InMemoryCluster, shows_values: bool = True) -> list[tuple[str, int, str]]:
+    watch = HeldValues(_Node(cluster._world), STALL_MS, lambda: shows_values)
+    return [(stall.cause, stall.tasks, stall.detail) for stall in asyncio.run(watch.look([0, 1]))]
+
+
+def test_a_burst_has_one_result_and_few_rows_in_the_history(
+    cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model, "MERGED_A_ROW", MERGED_A_ROW)
+    burst = [save.options(key=f"k{number}").submit(1, str(number)) for number in range(MERGED_A_ROW + 2)]
+    after = report.options(after=burst[0]).submit()
+    newest = str(MERGED_A_ROW + 1)
+    assert (burst[0].result(), after.result(), burst[7].info().merged_into) == (
+        newest,
+        [newest],
+        burst[-1].id,
+    )
+    assert [len(each.ids) for each in cluster._world.events if each.kind is EventKind.MERGED] == [
+        MERGED_A_ROW,
+        1,
+    ]
+    counts = cluster._world.ledger.counts()
+    assert (counts.executed - counts.spared, counts.spared) == (2, MERGED_A_ROW + 1)
+
+
+def test_merged_keys_stop_counting_when_the_ledger_forgets_them() -> None:
+    table = ValueTable()
+    table.spare(Ids(((1, 2),), (b"a" * 16,)), [10])
+    table.spare(Ids((), (b"b" * 16, b"c" * 16)), [10, 20])
+    table = ValueTable(table.row())
+    table.retire([20])
+    assert table.spared.total() == 4
+
+
+def test_a_merged_task_that_is_retried_runs_itself(cluster: InMemoryCluster) -> None:
+    first, last = save.submit(1, "old"), save.submit(1, "fail")
+    with pytest.raises(TaskFailed, match="secret"):
+        first.result()
+    assert (first.status(), first.info().merged_into) == ("dead", last.id)
+    first.retry()
+    assert (first.result(), first.info().merged_into, last.status()) == ("old", None, "dead")
+
+
+def test_a_submitter_reads_no_value_and_no_error_of_the_task_that_ran_for_its_own(
+    cluster: InMemoryCluster,
+) -> None:
+    own, other = save.options(key="unguessable:x").submit(1, "mine"), save.submit(1, "fail")
+    cluster.run_until_idle()
+    whole = view(cluster.describe(own))
+    shown = for_submitter(whole, is_closed=False)
+    assert ("secret" in repr(whole), "secret" in repr(shown)) == (True, False)
+    assert (shown.state, shown.merged_into, shown.value) == ("dead", other.id, None)
+
+
+def test_why_names_the_rate_or_the_task_that_a_value_waits_for(cluster: InMemoryCluster) -> None:
+    limited = [export.submit("acme") for _ in range(2)][-1]
+    failing, behind = charge.submit(7, "fail"), book.submit(7, "next")
+    cluster.advance("1s")
+    assert (
+        summary(cluster.describe(limited))[1]
+        == 'It waits for the rate 1/h of tenant="acme", which is used up.'
+    )
+    assert summary(cluster.describe(behind))[1].startswith(
+        f"It waits behind task {failing.id} for account=7, which has failed, and is tried again in "
+    )
+    assert cluster.why(failing)[-1] == "It holds back all later tasks for account=7."
+
+
+def test_a_debounced_task_waits_behind_the_run_that_is_in_doubt(cluster: InMemoryCluster) -> None:
+    doubted = save.submit(1, "doubt")
+    cluster.advance("2m")
+    behind = save.submit(1, "next")
+    cluster.advance("2m")
+    assert f"It waits behind task {doubted.id} for doc=1, which is in doubt." in " ".join(cluster.why(behind))
+    assert held(cluster) == [("doubt_first", 1, f"Task {doubted.id} holds back the later tasks for doc=1")]
+
+
+def test_dead_letters_are_named_without_their_value_if_arguments_are_encrypted(
+    cluster: InMemoryCluster,
+) -> None:
+    dead = book.submit(1, "fail")
+    cluster.run()
+    book.submit(2, "fail")
+    cluster.run()
+    assert held(cluster, False) == [
+        ("dead_first", 2, f"Task {dead.id} holds back the later tasks for its value")
+    ]
+
+
+def test_a_long_retry_is_named_only_if_tasks_wait_behind_it_and_these_count_as_old(
+    cluster: InMemoryCluster,
+) -> None:
+    charge.submit(1, "fail")
+    first, submitted_ms = charge.submit(2, "fail"), cluster.wall_ms
+    book.submit(2, "next")
+    cluster.advance(LONG_STALLS * STALL_MS / 1000 - 1)
+    assert held(cluster) == []
+    cluster.advance("2s")
+    ((cause, tasks, detail),) = held(cluster)
+    assert (cause, tasks, detail.split(". ")[0]) == (
+        "long_first",
+        1,
+        f"Task {first.id} holds back the later tasks for account=2",
+    )
+    world = cluster._world
+    heads, _ = _of_lines(world.log, [0, 1], 0, [])
+    assert by_queue(world.ledger, heads, cluster.wall_ms) == {"default": submitted_ms}
+
+
+def test_a_rule_is_listed_in_words() -> None:
+    assert [rule_text(task.handler.per) for task in (book, export, report)] == [
+        "for each account: in order",
+        "for each tenant: rate 1/h",
+        None,
+    ]
