@@ -101,7 +101,9 @@ class Owners:
     def run(self, work: Work, task_id: TaskId, effect: Callable[[], None] | None) -> None:
         """Runs a handler to its end. ``effect`` makes the handler's effect; if it is None, the handler raises."""
         expected = self._world.judge.expected_dependents
-        if work.handler not in PARENTS or expected.is_owned(task_id) or crc32(id_text(task_id).encode()) % 3:
+        # Only a handler with on_doubt="rerun" can run again after it has returned, so all its tasks submit.
+        is_chosen = POLICY.get(work.handler) == "rerun" or crc32(id_text(task_id).encode()) % 3 == 0
+        if work.handler not in PARENTS or expected.is_owned(task_id) or not is_chosen:
             if effect is not None:
                 effect()
             return
