@@ -48,9 +48,14 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
         return bool(self.unique or self.debounce_ms)
 
     @property
+    def keeps_order(self) -> bool:
+        """Whether the runs of one value must follow the order of the submits."""
+        return bool(self.ordered or self.debounce_ms)
+
+    @property
     def at_once(self) -> int:
         """How many tasks of one value may run at the same time; 0: any number."""
-        return 1 if self.ordered or self.debounce_ms else self.concurrency
+        return 1 if self.keeps_order else self.concurrency
 
     @property
     def problem(self) -> str:

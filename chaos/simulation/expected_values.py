@@ -15,7 +15,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -49,7 +49,8 @@ class ValueTask:
     decided: int = 0  # when the ledger last decided about it
     has_turn: bool = False
     """Whether it has started, and was not retried by a person since it gave up its turn."""
-    was_revived: bool = False
+    stands_alone: bool = False
+    """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
     has_left_line: bool = False
 
     @property
@@ -104,10 +105,13 @@ class ExpectedValues:
         for task_id in batch.ids:
             self.tasks[task_id].acknowledged = now
 
-    def restored(self) -> None:
-        """The cluster was restored from a backup. It puts all waiting tasks in doubt, and they lose their order."""
+    def restored(self, ran: Collection[TaskId]) -> None:
+        """The cluster was restored from a backup. That puts all waiting tasks in doubt. ``ran``: the tasks that
+        have taken effect after the backup."""
         for task in self.tasks.values():
-            task.has_left_line = True
+            task.stands_alone = True
+            if task.id in ran:
+                task.effective_start = next(self._moments)
 
     # --- handlers -----------------------------------------------------------------------------------------------
 
@@ -120,11 +124,11 @@ class ExpectedValues:
             self._check_order(task, others)
         if task.rule.unique == "unfinished":
             self._check_is_alone(task, others)
-        if task.rule.debounce_ms and not task.was_revived:
+        if task.rule.debounce_ms and not task.stands_alone:
             self._check_burst_is_over(task, line)
-            for other in others:
-                if _is_older(task, other) and task.batch.per and other.batch.per:
-                    self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
+        for other in others if task.rule.debounce_ms else ():
+            if _is_older(task, other) and task.batch.per and other.batch.per:
+                self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
         self._limits.enter(task.scopes, *(each.id for each in others[-3:]), task_id)
         task.starts.append(next(self._moments))
         task.has_turn = True
@@ -151,7 +155,7 @@ class ExpectedValues:
 
     def _check_is_alone(self, task: ValueTask, started: list[ValueTask]) -> None:
         for other in started:
-            if self.state(other) not in TERMINAL and not (task.was_revived or other.was_revived):
+            if self.state(other) not in TERMINAL and not (task.stands_alone or other.stands_alone):
                 self._violated(MERGES, task, "starts, although {} is unfinished", other)
 
     def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:
@@ -169,7 +173,7 @@ class ExpectedValues:
             return
         task.decided = next(self._moments)
         if isinstance(decision, h.Revived) and self.state(task) in TERMINAL:
-            task.was_revived = True
+            task.stands_alone = True
             if not self.holds_back(task):
                 task.has_left_line, task.has_turn = True, False
         elif isinstance(decision, h.Merged):

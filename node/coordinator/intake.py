@@ -225,7 +225,8 @@ class Intake:
                 if self._state.delays is not None and due_by_message(piece) and not self._partitions.queues:
                     self._state.delays.ended(piece)
             case Outcome.SUSPECT:
-                self._suspects.add(piece, span.fence, self._state.now_ms)
+                for part in self._suspects_with_turn(piece):
+                    self._suspects.add(part, span.fence, self._state.now_ms)
             case Outcome.EARLY:
                 due_ms = self._state.now_ms + max(1, span.detail)
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
@@ -235,6 +236,18 @@ class Intake:
                 self._state.orphans.append(piece)
             case _:  # claimed by a live session, or an outcome that may be different at the next look
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _suspects_with_turn(self, piece: TaskSlice) -> Iterator[TaskSlice]:
+        """Yields the suspects that may be decided now. A recovery puts all waiting tasks in doubt. If they have an
+        order, they first wait in their lines, or they would run in the order in which they are decided."""
+        rule = self._lanes.rule_of(piece)
+        if rule is None or not rule.keeps_order or piece.batch.due_ms or piece.batch.after:
+            yield piece
+            return
+        for some in piece.unjoined():
+            for part, _ in self._lines.enter(some, rule):
+                part.enter(SliceState.SORTING)
+                yield part
 
     def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
         if span.outcome is Outcome.EARLY and is_far_retry(span.detail):

@@ -3,8 +3,8 @@
 **Exclusion and limits.** A value has only as many places as its rule allows, and a claim needs a place.
 
 **Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
-partition asks for them in the order of the log. An ordered task keeps its place
-until it has ended, so the next one cannot overtake it.
+partition asks for them in the order of the log. An ordered task keeps its place until it has ended, so the next one
+cannot overtake it. A recovery from a backup puts whole lines in doubt, so a suspect may ask for a place, too.
 
 **No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
 being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
@@ -20,6 +20,7 @@ from collections.abc import Iterator
 
 from oncekeeper.dedup.claims import MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
+from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Span, TasksMerged
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
@@ -34,6 +35,12 @@ def admit(state: LedgerState, command: Admit) -> Answered:
         if outcome is Outcome.NEW:
             for number, task_id in enumerate(part, at):
                 put(spans, 1, _admit_one(state, command, task_id, number))
+        elif outcome is Outcome.SUSPECT and command.rule.keeps_order:
+            for number, task_id in enumerate(part, at):
+                if _admit_one(state, command, task_id, number) is Outcome.LIMITED:
+                    put(spans, 1, Outcome.LIMITED)
+                else:
+                    put(spans, 1, outcome, fence, detail)
         else:
             put(spans, count, outcome, fence, detail)
         at += count
@@ -74,6 +81,7 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     place = ValuePlace(
         task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms
     )
+    place.was_claimed = isinstance(state.states.get(task_id), Suspect)  # it does not wait for a worker
     if rule.debounce_ms:
         place.first_ms = place.last_ms = command.times_ms[at]
     if rule.merges and _is_untouched(state, task_id):

@@ -61,6 +61,7 @@ FIRST = {
     "new-key-twice": 1,
     "no-fsync": 13,
     "no-vote-of-two": 1,
+    "recovery-forgets-the-order": 1,
     "removed-still-votes": 50,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,

@@ -238,11 +238,11 @@ class ValueDecoder(Decoder):
             return Heartbeat(session)
         if kind < len(self.OTHER_KINDS) and self.model.sessions and (kind + d) % 8:
             command = super().command((self.OTHER_KINDS[kind], a, b, c, d))
-            return (
-                replace(command, needs_place=True, start_within_ms=90)
-                if isinstance(command, Claim)
-                else command
-            )
+            if not isinstance(command, Claim):
+                return command
+            # A recovery claims tasks that have no place.
+            is_recovery = a % 4 == 0 and self.model.places.keys().isdisjoint(command.ids)
+            return replace(command, needs_place=not is_recovery, start_within_ms=90)
         if not self.model.sessions:
             return super().command((0, a, b, c, d))
         if c == 0:

@@ -82,10 +82,13 @@ class NaiveValues(NaiveLedger):
 
     def admit(self, command: Admit, at: int, each: TaskId) -> Said:
         rule, key, one = command.rule, command.keys[16 * at : 16 * at + 16], self.ids.get(each)
-        if (stands := self.stands(each))[0] is not Outcome.NEW:
+        stands = self.stands(each)
+        is_in_doubt = stands[0] is Outcome.SUSPECT and bool(rule.ordered or rule.debounce_ms)
+        if stands[0] is not Outcome.NEW and not is_in_doubt:
             return stands
+        has_place = stands if is_in_doubt else (Outcome.SETTLED, 0, 0)
         if each in self.places:
-            return Outcome.SETTLED, 0, 0
+            return has_place
         if not self.has_room(key, rule):
             return Outcome.LIMITED, 0, 0
         new = Place(key, rule, command.partition, command.offsets[at], [*command.times_ms[at : at + 1]], one)
@@ -99,7 +102,7 @@ class NaiveValues(NaiveLedger):
             new.times_ms += self.places.pop(lead).times_ms
             self.merge(lead, each)
         self.places[each] = new
-        return Outcome.SETTLED, 0, 0
+        return has_place
 
     def is_newer(self, new: Place, old: Place) -> bool:
         return (
@@ -119,7 +122,7 @@ class NaiveValues(NaiveLedger):
         before, place = self.ids.get(each), self.places.get(each)
         _, running, started = self.count(place.key if place else b"")
         said = super().claim(command, each)
-        if self.ids.get(each) == before:
+        if self.ids.get(each) == before or not command.needs_place:
             return said
         if place is None or self.must_wait(each, place.rule, running, started):
             del self.ids[each]

@@ -77,6 +77,12 @@ _IN_COORDINATOR = (
         "a line goes on with new tasks, although some before them have gone to the store",
         edit(ValueLine, "missed", "min(self.known_to, offset)", "self.known_to"),
     ),
+    Plant(
+        "recovery-forgets-the-order",
+        "after a recovery, ordered tasks run in the order in which their doubts are decided",
+        edit(Intake, "_suspects_with_turn", "not rule.keeps_order", "True"),
+        {"values": True, "fault": "cluster restored"},
+    ),
     _plant(
         "rule-only-from-the-mark",
         "a node ignores its handler's rule if the message has no mark",
