@@ -17,7 +17,7 @@ from msgspec import inspect as kinds
 from oncekeeper.conversion import parameters
 from oncekeeper.conversion.pydantic_models import is_model
 from oncekeeper.conversion.values import UNENCODABLE, encode_json
-from oncekeeper.message.value_keys import default_digest
+from oncekeeper.message.value_keys import OTHER_NAMES, default_digest
 
 _VALUES = (
     *(kinds.StrType, kinds.IntType, kinds.BoolType, kinds.UUIDType, kinds.EnumType, kinds.LiteralType),
@@ -76,9 +76,16 @@ def value_field(name: str, function: Callable[..., Any], hints: Mapping[str, Any
 
 
 def default_digests(function: Callable[..., Any]) -> dict[str, str]:
-    """Returns the defaults of all parameters, as a rule for all arguments has them."""
-    plain = {name: _plain(each.default) for name, each in named_parameters(function).items()}
-    return {name: default_digest(value) for name, value in plain.items() if value is not None}
+    """Returns the defaults of all parameters, as a rule for all arguments has them. None is left out where
+    possible. A sentinel gets "", so that no argument counts as equal to it."""
+    found = parameters.signature_of(function).parameters.values()
+    takes_others = any(each.kind is Parameter.VAR_KEYWORD for each in found)
+    digests = {OTHER_NAMES: ""} if takes_others else {}
+    for each in found:
+        if each.default is not Parameter.empty and (each.default is not None or takes_others):
+            plain = _plain(each.default)
+            digests[each.name] = default_digest(plain) if plain is not None or each.default is None else ""
+    return digests
 
 
 def _plain(default: object) -> object:
@@ -145,6 +152,7 @@ def _field_of(kind: kinds.Type, field: str, outer: str) -> _Step:
     elif isinstance(kind, _RECORDS):
         if field in (known := [each.name for each in kind.fields]):
             found = kind.fields[at := known.index(field)]
+            _check_fixed(field, found.default_factory is not msgspec.NODEFAULT)
             is_array = isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False)
             key = str(at + (getattr(kind, "tag", None) is not None)) if is_array else found.encode_name
             return _Step(key, found.type, _plain(found.default))
@@ -156,9 +164,18 @@ def _field_of(kind: kinds.Type, field: str, outer: str) -> _Step:
     raise ValueError(f"{outer} has no field {field}: {remedy}")
 
 
+def _check_fixed(field: str, has_factory: bool) -> None:
+    if has_factory:
+        raise ValueError(
+            f"{field} has a default_factory, so the value of a body without it is not known: remove that, or pass "
+            "the value as a parameter of its own"
+        )
+
+
 def _model_field(model: Any, name: str) -> _Step:
     """A body may have the field of a model of pydantic under its name, or under an alias. The alias goes first."""
     field = model.model_fields[name]
+    _check_fixed(name, field.default_factory is not None)
     aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
     if field.exclude or not all(isinstance(each, str | None) for each in aliases):
         raise ValueError(

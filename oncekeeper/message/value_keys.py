@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Any
@@ -21,6 +22,9 @@ from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule
 from oncekeeper.message.envelope import UNDECODABLE
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}")
+_KEPT_TYPES = ("UUID", "date", "bytes", "tuple")  # those that can be a value, or lead to one
+OTHER_NAMES = "**"
+"""Stands among the digests of defaults if the handler takes any name. Then null differs from a missing argument."""
 _sorted_json = msgspec.json.Encoder(order="sorted").encode
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
@@ -79,7 +83,13 @@ def _text(value: object) -> bytes:
 
 def _untagged(value: object) -> object:
     """Removes what ``keep_types`` adds (oncekeeper/conversion/tagged.py). Other producers do not write it."""
-    return value.get("value") if isinstance(value, dict) and "$type" in value else value
+    if not isinstance(value, dict) or value.keys() != {"$type", "value"}:
+        return value
+    if value["$type"] != "dict":
+        return value["value"] if value["$type"] in _KEPT_TYPES else value
+    with suppress(TypeError, ValueError):
+        return {str(key): each for key, each in value["value"]}
+    return value
 
 
 @lru_cache(maxsize=4096)
@@ -114,7 +124,11 @@ def _without_defaults(arguments: dict[str, object], digests: dict[str, object]) 
     return {
         name: value
         for name, value in arguments.items()
-        if (default_digest(value) != digests[name] if name in digests else value is not None)
+        if (
+            default_digest(value) != digests[name]
+            if name in digests
+            else value is not None or OTHER_NAMES in digests
+        )
     }
 
 

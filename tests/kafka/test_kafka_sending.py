@@ -10,6 +10,7 @@ import time
 import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import NewPartitions
+from msgspec.structs import replace
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
@@ -150,6 +151,25 @@ def test_with_acks_1_programs_wait_for_the_leader_alone_and_nodes_for_all_replic
     program.append([run(1, 1000)])
     assert all_ids(node) == all_ids(program) == list(range(1, 1001))
     node.close()
+    program.close()
+
+
+def test_with_acks_1_marked_tasks_are_sent_one_request_at_a_time(
+    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened(kafka.bootstrap(), prefix).close()
+    program = open_kafka(f"kafka://{kafka.bootstrap()}/{prefix}", settings={"acks": "1"})
+    program.append([run(1)])
+    made: list[str] = []
+
+    def producer(settings: dict[str, str], **more: object) -> Producer:
+        made.append(settings["max.in.flight"])
+        return Producer(settings, **more)
+
+    monkeypatch.setattr("oncekeeper.log.kafka.sender.Producer", producer)
+    for start in (10, 20):
+        program.append([replace(run(start, 10), per="account ordered=account")])
+    assert (made, sorted(all_ids(program))) == (["1"], [1, *range(10, 30)])
     program.close()
 
 

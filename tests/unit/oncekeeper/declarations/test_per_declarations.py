@@ -7,7 +7,7 @@ import enum
 import re
 from datetime import date, datetime
 from typing import Any, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
@@ -30,6 +30,7 @@ class Order:
     customer_id: int
     total: float = 0
     region: str = "eu"
+    id: UUID = dataclasses.field(default_factory=uuid4)
 
 
 class Renamed(msgspec.Struct, rename="camel"):
@@ -106,6 +107,7 @@ def test_without_per_all_arguments_are_the_value_and_limits_are_the_handlers():
         ),
         ({"per": "tenant.id", "concurrency": 1}, "tenant has no field id: name tenant itself"),
         ({"per": "order.total", "concurrency": 1}, "a float cannot be a value, because equal ones"),
+        ({"per": "order.id", "concurrency": 1}, "id has a default_factory"),
         ({"per": "at", "concurrency": 1}, "a datetime cannot be a value"),
         ({"per": "tags", "concurrency": 1}, "a list cannot be a value: name a text,"),
         ({"per": "extra", "concurrency": 1}, "a dict cannot be a value"),
@@ -195,3 +197,23 @@ def test_keep_types_does_not_change_a_value():
     body = signature.encode(signature.bind((1,), {"loose": customer}))
     assert b"$type" in body
     assert key_of(task, body) == key_of(task, b'{"tenant":1,"loose":"%b"}' % customer.hex.encode())
+
+
+@pytest.mark.parametrize("keep_types", [False, True])
+def test_a_field_is_found_in_an_object_that_has_a_type_of_its_own(keep_types):
+    task = App("shop").task(per="extra.id", unique="waiting", keep_types=keep_types)(work)
+    body = task.handler.signature.encode({"tenant": 1, "extra": {"$type": "Order", "id": 7}})
+    assert key_of(task, body) == key_of(task, b'{"extra":{"id":7}}') != key_of(task, b"{}")
+
+
+def test_none_differs_from_an_omitted_argument_if_the_handler_can_tell_them_apart():
+    app, missing = App("shop"), object()
+
+    @app.task(unique="waiting")
+    def rename(name=missing) -> None: ...
+
+    @app.task(unique="waiting")
+    def update(note: str | None = None, **fields: str | None) -> None: ...
+
+    assert key_of(rename, b'{"name":null}') != key_of(rename, b"{}")
+    assert key_of(update, b'{"name":null}') != key_of(update, b"{}") == key_of(update, b'{"note":null}')

@@ -6,16 +6,18 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from oncekeeper import App, ClusterUnreachable, GiveUp, InvalidTask, Letter, UnknownSubmit, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.connection import known_handlers
 from oncekeeper.connection.known_handlers import KnownHandlers
-from oncekeeper.log.partitioning import MARKED_TASKS_MAX
+from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.partitioning import MARKED_TASKS_MAX, partition_of_key
 from oncekeeper.schedules import every
 from oncekeeper.submits.unique import FirstIds
-from tests.support.log_suite import everything
+from tests.support.log_suite import everything, keyed
 
 
 @pytest.fixture
@@ -84,6 +86,12 @@ def test_after_an_unknown_submit_the_same_bodies_get_the_same_ids(shop, monkeypa
             client.store(shop.book.name, bodies, per=shop.book.handler.per, ids=ids)
         ids = raised.value.ids
     assert sent[0] == sent[1]
+
+
+def test_a_marked_row_locks_the_partition_of_each_of_its_keys():
+    """A second writer of one of these keys may store it elsewhere, and must still wait for the first."""
+    log, batch = MemoryLog(64), msgspec.structs.replace(keyed(*"abcde"), per="account ordered=account")
+    assert log._to_lock(log._assigned([batch])) >= {partition_of_key(key, 64) for key in batch.ids.keys}
 
 
 def test_a_dead_letter_holds_back_its_account_and_is_retried_in_the_same_partition(shop):
