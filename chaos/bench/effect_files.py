@@ -13,6 +13,8 @@ from pathlib import Path
 EFFECTS = "effects"  # for each effect the task's number, as a little-endian u64
 STARTS = "starts"  # for each effect a record in the format START
 LIVE = "live"  # the same, for live traffic
+SINGLES = "singles"  # the same, for single submits of the group ``values``
+STEPS = "steps"  # in the format START: a task's number, and when it started and ended
 NUMBER = struct.Struct("<Q")
 # The task's number, and when it was submitted and started, in ns of CLOCK_MONOTONIC.
 START = struct.Struct("<QQQ")

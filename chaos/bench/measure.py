@@ -48,6 +48,11 @@ class BenchPlan:
     keyed_ids: int = 10_000_000
 
     @property
+    def waiting(self) -> int:
+        """How many tasks a large backlog has."""
+        return 5 * self.tasks
+
+    @property
     def is_kafka(self) -> bool:
         return self.log.startswith("kafka")
 

@@ -77,6 +77,10 @@ class BenchNodes(NodeProcesses):
         """Returns how many tasks the nodes have settled since they started."""
         return sum(int(row["tasks_settled"]) for row in self._reports())
 
+    def have_read_all(self) -> bool:
+        self.refuse_ends()
+        return all(row["frontier"] >= row["end"] for row in self.api.get("/v1/status")["partitions"])
+
     def shared(self) -> None:
         """Waits until all partitions have an owner, and no more of them move."""
         seen: list[list[int]] = [[]]

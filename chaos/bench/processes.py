@@ -41,6 +41,11 @@ def memory(pid: int) -> ProcessMemory:
     return ProcessMemory(sizes["Rss"], sizes["Pss"])
 
 
+def peak_rss(pid: int) -> int:
+    """Returns the highest RSS that the process has had, in bytes."""
+    return _kilobytes("VmHWM", Path(f"/proc/{pid}/status").read_text()) << 10
+
+
 def memory_alone(pids: Iterable[int]) -> int:
     """Returns about how many bytes these processes would need on a machine of their own. Their PSS is less while
     others use the same libraries. So each mapped file counts here as in the process that uses most of it."""

@@ -26,6 +26,7 @@ from oncekeeper.chaos.bench.processes import load, machine
 from oncekeeper.chaos.bench.search import search
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
+from oncekeeper.chaos.bench.values.group import values
 from oncekeeper.chaos.bench.workers.group import remote_workers
 from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.local_kafka.trial import trial_log
@@ -46,7 +47,8 @@ MEMORY = "memory"  # needs no cluster
 LIVE = "live"  # its nodes run an application of its own
 SEARCH = "search"  # it fills the log while no node runs
 WORKERS = "workers"  # after ON_NODES, because a cluster remembers that it has had remote workers
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, MEMORY)
+VALUES = "values"  # the last one with nodes, because it leaves tasks in the log
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -130,6 +132,8 @@ def _rows_of_nodes(
     if SEARCH in groups:
         report(SEARCH)
         yield from _named(SEARCH, search(plan, cluster))
+    if VALUES in groups:
+        yield from _named(VALUES, values(plan, cluster, report))
 
 
 def _named(group: str, rows: Iterable[BenchRow]) -> Iterator[BenchRow]:

@@ -22,8 +22,6 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory
 
-TIMES_TASKS = 5
-"""The log has this many times the tasks of the plan."""
 AT_ONCE = 10_000
 FIRST_ID = 1 << 40
 FIRST_ORDER = {False: 20_000_000, True: 60_000_000}
@@ -31,7 +29,7 @@ _BODY = b'{"order_id":%d,"email":"customer-%d@example.com"}'
 
 
 def search(plan: BenchPlan, cluster: ClusterDirectory) -> Iterator[BenchRow]:
-    count = TIMES_TASKS * plan.tasks
+    count = plan.waiting
     with running_nodes(cluster, plan.is_kafka):
         pass  # nodes without a ledger would refuse a log that has been in use
     for is_single in (False, True):

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import time
-from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from oncekeeper.chaos.bench import app as bench_app
-from oncekeeper.chaos.bench.counting import Inexact, effects
-from oncekeeper.chaos.bench.effect_files import EFFECTS, NUMBER, home
+from oncekeeper.chaos.bench.counting import check_once, effects, wait_for_count
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, median
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import cpu_by_kind
-from oncekeeper.cli.output import CliError
 
-POLL_S = 0.002
-STALL_S_MAX = 20.0
 KINDS = ("client", "nodes", "workers")
 KEYED = "no-op tasks with idempotency keys"
 
@@ -36,9 +31,15 @@ class Throughput:
         self._nodes = nodes
         self._next = effects()
 
-    def run(self, task: Any, count: int, with_keys: bool = False) -> dict[str, Any]:
+    def run(
+        self,
+        task: Any,
+        count: int,
+        with_keys: bool = False,
+        arguments: Callable[[int], object] = lambda number: {"number": number},
+    ) -> dict[str, Any]:
         first, self._next = self._next, self._next + count
-        items = [{"number": number} for number in range(first, first + count)]
+        items = [arguments(number) for number in range(first, first + count)]
         keys = [f"order-{number}" for number in range(first, first + count)] if with_keys else None
         settled = self._nodes.settled()
         pids = list(self._nodes.pids.values())
@@ -46,12 +47,12 @@ class Throughput:
         began = time.perf_counter()
         task.submit_many(items, keys=keys)
         submitted = time.perf_counter()
-        self._until(effects, first + count, "effects")
+        wait_for_count(effects, first + count, "effects", self._nodes.refuse_ends)
         effected = time.perf_counter()
-        self._until(self._nodes.settled, settled + count, "settled tasks")
+        wait_for_count(self._nodes.settled, settled + count, "settled tasks", self._nodes.refuse_ends)
         ended = time.perf_counter()
         used = cpu_by_kind(pids)
-        self._count(first, count)
+        check_once(first, count)
         return {
             "tasks": count,
             "tasks_s": round(count / (ended - began)),
@@ -60,29 +61,6 @@ class Throughput:
             "settled_s": round(ended - began, 3),
             "cpu_us_a_task": {kind: round((used[kind] - before[kind]) * 1e6 / count, 2) for kind in KINDS},
         }
-
-    def _until(self, count: Any, wanted: int, what: str) -> None:
-        moved, standing = time.monotonic(), -1
-        while (found := count()) < wanted:
-            if found != standing:
-                moved, standing = time.monotonic(), found
-            elif time.monotonic() - moved > STALL_S_MAX:
-                raise CliError(f"{found} {what} of {wanted}, and nothing has moved for {STALL_S_MAX:g} s")
-            self._nodes.refuse_ends()
-            time.sleep(POLL_S)
-
-    def _count(self, first: int, count: int) -> None:
-        """Raises Inexact unless each task of the round took effect once."""
-        numbers = array("Q")
-        with (home() / EFFECTS).open("rb") as file:
-            file.seek(first * NUMBER.size)
-            numbers.frombytes(file.read())
-        distinct = set(numbers)
-        lost = count - len(distinct & set(range(first, first + count)))
-        if lost or len(numbers) != count:
-            raise Inexact(
-                f"{count} tasks had {len(numbers)} effects, of them {len(distinct)} distinct; {lost} were lost"
-            )
 
 
 def throughput(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:

@@ -1,0 +1,43 @@
+"""Measures the nodes' memory while many values have a waiting task each, and how fast these tasks then run.
+
+First the tasks wait behind a pause of their queue, and then for the workers. The nodes must have just been started,
+because a process seldom gives memory back.
+"""
+
+from __future__ import annotations
+
+import time
+
+from oncekeeper.chaos.bench.counting import check_not_twice, effects
+from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
+from oncekeeper.chaos.bench.nodes import BenchNodes
+from oncekeeper.chaos.bench.processes import MB, peak_rss
+from oncekeeper.chaos.bench.values import app as values_app
+from oncekeeper.chaos.harness.waiting import eventually
+
+FEW_VALUES = 1_000
+READ_S_MAX = 600.0
+
+
+def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
+    """The tasks run for at most the time of all rounds. Those that have not run by then stay in the log."""
+
+    def peak_mb() -> float:
+        return round(sum(map(peak_rss, nodes.living_pids())) / MB, 1)
+
+    first, queue = effects(), f"/v1/queues/{values_app.BACKLOG_QUEUE}"
+    nodes.api.act(f"{queue}/pause")
+    values_app.waiting.submit_many((number, number) for number in range(first, first + count))
+    eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, 0.5)
+    paused_mb = peak_mb()
+    began = time.perf_counter()
+    nodes.api.act(f"{queue}/resume")
+    while (ran := effects() - first) < count and time.perf_counter() < began + plan.rounds * plan.live_s:
+        time.sleep(0.01)
+    rate, running_mb = round(ran / (time.perf_counter() - began)), peak_mb()
+    check_not_twice(first)
+    return BenchRow(
+        f"{count:,} values with an ordered task each: highest RSS of {plan.nodes} nodes together",
+        f"{paused_mb:.0f} MB while paused, then {running_mb:.0f} MB; {ran:,} ran at {rate:,}/s",
+        {"paused_mb": paused_mb, "running_mb": running_mb, "ran": ran, "tasks_s": rate},
+    )
