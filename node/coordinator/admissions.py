@@ -1,7 +1,8 @@
 """Asks the ledger for places for the first tasks of the lines that may go on (value_lines.py) (pure).
 
-The request for a task goes into the same proposal as the settlement of the task before it. So the next task of an
-account starts two entries of the ledger after that one has ended.
+The request for a task goes into the same proposal as the settlement of the task before it. If a worker is free, its
+claim goes there, too (claimer.py). So the next task of an account starts one entry of the ledger after that one has
+ended.
 """
 
 from __future__ import annotations
@@ -37,9 +38,14 @@ class Admitting(msgspec.Struct):
     entries: list[tuple[ValueLine, InLine]] = []
     counted: int = 0
     """How many of them will probably add to the places."""
+    is_claimed: bool = False
+    """Whether the same proposal claims them."""
 
     def pieces(self) -> list[TaskSlice]:
         return [entry.piece for _, entry in self.entries]
+
+    def unclaimed(self) -> list[TaskSlice]:
+        return [] if self.is_claimed else self.pieces()
 
     def command(self, wall_ms: int) -> Admit:
         pieces = self.pieces()
@@ -72,8 +78,9 @@ class Admissions:
             self.rest_ms = None
         if self.rest_ms is not None or self._ledger.version < VALUES_SINCE:
             return []
-        lines.ending = Counter(self._given_up(closings))
-        lines.wake_lines([*map(when_admitted, lines.ending)])
+        if lines.tasks:
+            lines.ending = Counter(self._given_up(closings))
+            lines.wake_lines([*map(when_admitted, lines.ending)])
         found: dict[tuple[int, str, ValueRule, bool], Admitting] = {}
         left = TASKS_MAX
         for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
@@ -127,24 +134,39 @@ class Admissions:
                 total += entry.piece.count
         return total
 
-    def answered(self, admitting: Admitting, answer: object, now_ms: int) -> list[tuple[TaskSlice, Span]]:
-        """Puts the tasks that were refused back into their lines. Returns the others, each with its answer."""
-        lines = self._lines
-        self._asked -= Counter({(admitting.partition, admitting.handler): admitting.counted})
+    def ended(self, admitting: Admitting, answer: object, now_ms: int) -> bool:
+        """Lets the lines ask again. The caller must at once put back the tasks that have got no place. Returns
+        False if the lines are not ours any more."""
+        where = admitting.partition, admitting.handler
+        self._asked[where] -= admitting.counted
+        if not self._asked[where]:
+            del self._asked[where]
         if not isinstance(answer, Answered):
             self.rest_ms = now_ms + REST_MS
-            answer = Answered((Span(sum(piece.count for piece in admitting.pieces()), Outcome.LIMITED),))
-        if not lines.has(admitting.entries[0][0]):
+        if not self._lines.has(admitting.entries[0][0]):
+            return False
+        has_moved = isinstance(answer, Answered) and any(
+            each.outcome is not Outcome.LIMITED for each in answer.spans
+        )
+        for line, _ in admitting.entries:
+            line.is_asking = False
+            if has_moved:
+                line.active_ms = now_ms
+            self._lines.wake(line)
+        return True
+
+    def answered(self, admitting: Admitting, answer: object, now_ms: int) -> list[tuple[TaskSlice, Span]]:
+        """Puts the tasks that were refused back into their lines. Returns the others, each with its answer."""
+        if not self.ended(admitting, answer, now_ms):
             return []
+        if not isinstance(answer, Answered):
+            answer = Answered((Span(sum(piece.count for piece in admitting.pieces()), Outcome.LIMITED),))
         reader, others = SpanReader(answer.spans), []
         for line, entry in admitting.entries:
-            line.is_asking = False
-            lines.wake(line)
             for piece, span in reader.take(entry.piece):
                 if span.outcome is Outcome.LIMITED:
-                    lines.add(line, InLine(piece, entry.key, entry.rule))
+                    self._lines.add(line, InLine(piece, entry.key, entry.rule))
                 else:
-                    line.active_ms = now_ms
                     piece.enter(SliceState.SORTING)
                     others.append((piece, span))
         return others

@@ -25,6 +25,7 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
+_Claims = dict[tuple[int, Scopes, bool, int, int | None], Claiming]
 
 
 class Claimer:
@@ -116,6 +117,12 @@ class Claimer:
             for by, pieces in (*((EXPIRED, some) for some in expired), *self._dependents.take_cancels()):
                 commands.append(Cancel(gather_ids(pieces), by))
                 ticket.rulings.append(pieces)
+            admits = (
+                self._state.admissions.gather(self._closings, self._state.now_ms) if self._state.lines else []
+            )
+            claims += self._claims_at_once(admits)
+            ticket.admits = admits
+            commands += [each.command(self._state.wall_ms) for each in admits if each.is_claimed]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
@@ -123,10 +130,8 @@ class Claimer:
                     Claim(self._state.session, ids, 0, *limited, claiming.lease, claiming.needs_place)
                 )
                 ticket.claims.append(claiming)
-            if self._state.lines:
-                # After the claims, or a debounced task that is due could be replaced again and again.
-                ticket.admits = self._state.admissions.gather(self._closings, self._state.now_ms)
-                commands += [admitting.command(self._state.wall_ms) for admitting in ticket.admits]
+            # After the claims, or a debounced task that is due could be replaced again and again.
+            commands += [each.command(self._state.wall_ms) for each in admits if not each.is_claimed]
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
@@ -158,7 +163,7 @@ class Claimer:
         Range ids and keyed ids are in separate claims. ``Ids`` puts all range ids first, so in a mixed claim the
         answers would not be in the order of the pieces.
         """
-        claims: dict[tuple[int, Scopes, bool, int, int | None], Claiming] = {}
+        claims: _Claims = {}
         expired: dict[bool, list[TaskSlice]] = {}
         self._gate.begin(self._state.session, self._state.now_ms)
         if not self._lanes.counts:
@@ -167,30 +172,48 @@ class Claimer:
             if self._has_expired(piece):
                 expired.setdefault(is_keyed(piece), []).append(piece)
                 continue
-            scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
-            lane = self._lanes.of(piece).number if scopes else 0
-            lease = piece.seat.lease if piece.seat is not None else 0
-            rule = self._lanes.rule_of(piece)
-            window_ms = None if rule is None else rule.window_ms
-            free, others = self._claimed_ids.take(piece)
-            for part in others:
-                self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
-            for part in free:
-                part.enter(SliceState.CLAIMING)
-                self._lanes.claimed(part)
-                self._gate.claimed(lane, scopes, part.count)
-                alike = lane, scopes, is_keyed(part), lease, window_ms
-                claiming = claims.get(alike)
-                if claiming is None:
-                    turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
-                    within_ms = self._gate.start_within_ms(scopes, window_ms or 0)
-                    claiming = claims[alike] = Claiming(
-                        scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None
-                    )
-                claiming.pieces.append(part)
+            self._add_to(claims, piece)
             if len(claims) >= CLAIMS_MAX:
                 break
         return list(claims.values()), list(expired.values())
+
+    def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
+        """Claims tasks in the proposal that asks for their places, if workers are free for them and no other task
+        waits for these. That saves an entry of the ledger."""
+        claims: _Claims = {}
+        for admitting in admits:
+            pieces = admitting.pieces()
+            if admitting.rule.merges or not self._lanes.takes_now(pieces, self._gate, self._state.now_ms):
+                continue
+            for piece in self._intake.ready_at_once(pieces):
+                admitting.is_claimed = True
+                self._add_to(claims, piece)
+        for claiming in claims.values():
+            claiming.is_at_once = True
+        return list(claims.values())
+
+    def _add_to(self, claims: _Claims, piece: TaskSlice) -> None:
+        scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
+        lane = self._lanes.of(piece).number if scopes else 0
+        lease = piece.seat.lease if piece.seat is not None else 0
+        rule = self._lanes.rule_of(piece)
+        window_ms = None if rule is None else rule.window_ms
+        free, others = self._claimed_ids.take(piece)
+        for part in others:
+            self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
+        for part in free:
+            part.enter(SliceState.CLAIMING)
+            self._lanes.claimed(part)
+            self._gate.claimed(lane, scopes, part.count)
+            alike = lane, scopes, is_keyed(part), lease, window_ms
+            claiming = claims.get(alike)
+            if claiming is None:
+                turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
+                within_ms = self._gate.start_within_ms(scopes, window_ms or 0)
+                claiming = claims[alike] = Claiming(
+                    scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None
+                )
+            claiming.pieces.append(part)
 
     def _has_expired(self, piece: TaskSlice) -> bool:
         info = self._lanes.info(piece)
@@ -211,10 +234,14 @@ class Claimer:
             next(rest)
             for piece in pieces:  # the answer does not matter: the ledger's state is read again
                 self._intake.back(piece)
+        for admitting in ticket.admits:
+            if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
+                self._state.admissions.ended(admitting, next(rest), self._state.now_ms)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
         for admitting in ticket.admits:
-            self._admit_answered(admitting, next(rest))
+            if not admitting.is_claimed:
+                self._admit_answered(admitting, next(rest))
         if ticket.declares:
             self._gate.declared()
 
@@ -229,9 +256,11 @@ class Claimer:
                 self._intake.route(piece, span)
         self._intake.placed(placed, admitting.rule)
 
-    def _unclaimed(self, pieces: list[TaskSlice]) -> None:
-        for piece in pieces:
-            self._closed(piece)
+    def _refused(self, claiming: Claiming, piece: TaskSlice) -> None:
+        """The claim was refused for a reason that is not about the tasks."""
+        if claiming.is_at_once:
+            self._intake.line_up(piece)  # it may have got no place, and then no other task may overtake it
+        else:
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
 
     def _closed(self, piece: TaskSlice) -> None:
@@ -243,7 +272,9 @@ class Claimer:
         count = sum(piece.count for piece in claiming.pieces)
         self._gate.answered(claiming.lane, claiming.scopes, count, self._state.now_ms - claiming.asked_ms)
         if not isinstance(answer, Answered):
-            self._unclaimed(claiming.pieces)
+            for piece in claiming.pieces:
+                self._closed(piece)
+                self._refused(claiming, piece)
             return
         for piece, span in share_out(claiming.pieces, answer.spans):
             if span.outcome is Outcome.GRANTED:
@@ -258,7 +289,7 @@ class Claimer:
                 for stray, reason in map(under_own_ids, piece.unjoined()):
                     self._dispatcher.park("dead", stray, reason)
             elif span.outcome is Outcome.LAPSED:
-                self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+                self._refused(claiming, piece)
             else:
                 piece.enter(SliceState.SORTING)
                 self._intake.route(piece, span)

@@ -240,7 +240,7 @@ class Coordinator:
     @property
     def has_lines(self) -> bool:
         """Whether tasks may wait here for their value, so that the node must send ``PlacesFreed`` events."""
-        return bool(self._state.lines)
+        return bool(self._state.lines) and not self._state.lines.is_empty
 
     @property
     def running_tasks(self) -> int:
@@ -295,7 +295,7 @@ class Coordinator:
                 piece
                 for each in self._claimer.tickets.values()
                 for some in each.admits
-                for piece in some.pieces()
+                for piece in some.unclaimed()
             ),
             *self._state.copies.pieces(),
         )

@@ -68,6 +68,8 @@ class Claiming(msgspec.Struct):
     """The turn of the first piece in the ledger's line for these limits."""
     lease: int = 0
     needs_place: bool = False
+    is_at_once: bool = False
+    """Whether the same proposal asks for the places of the tasks."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)
 
     @property
@@ -76,7 +78,8 @@ class Claiming(msgspec.Struct):
 
 
 class Ticket(msgspec.Struct):
-    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, claims, places."""
+    """What one proposal asked of the ledger, in the order of its commands: settlements, rulings, the places of the
+    tasks that it claims at once, claims, other places."""
 
     session: int
     settles: list[list[Closing]] = msgspec.field(default_factory=list)
@@ -90,4 +93,4 @@ class Ticket(msgspec.Struct):
         yield from (closing.piece for closings in self.settles for closing in closings)
         yield from (piece for pieces in self.rulings for piece in pieces)
         yield from (piece for claiming in self.claims for piece in claiming.pieces)
-        yield from (piece for admitting in self.admits for piece in admitting.pieces())
+        yield from (piece for admitting in self.admits for piece in admitting.unclaimed())

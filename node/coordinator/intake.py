@@ -299,6 +299,26 @@ class Intake:
         for piece in join_placed(pieces, self._may_join):
             self._line_up_free(piece)
 
+    def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
+        """Returns tasks of one partition and handler, which are asking for places, ready for a claim. Returns none
+        of them if one may have to wait for more than its place."""
+        if self._other_apps.unfit or any(map(self.may_have_run, pieces)):
+            return []
+        joined = join_placed(pieces, self._may_join)
+        if not all(map(self._is_plain, joined)):
+            return []
+        for piece in joined:
+            piece.enter(SliceState.SORTING)
+            piece.enter(SliceState.READY)
+            piece.seat, piece.is_apart = None, False
+        return joined
+
+    def _is_plain(self, piece: TaskSlice) -> bool:
+        batch = piece.batch
+        if batch.due_ms or batch.after or batch.queue in self._state.paused or self._is_for_others(piece):
+            return False
+        return self._may_join(piece) and not any(past.runs_apart for _, past in by_past(self._ledger, piece))
+
     def _line_up_placed(self, piece: TaskSlice, place: ValuePlace) -> None:
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms

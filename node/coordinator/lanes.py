@@ -217,6 +217,14 @@ class Lanes:
             return None, 0
         return found[0], min(found[1], allowed)
 
+    def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
+        """Whether this node's own pool has room for all these tasks of one handler, and no task waits for it."""
+        first, handler = pieces[0], pieces[0].batch.handler
+        lane = self._lane_of(handler)
+        if lane.waiting.tasks() or self._fleet.workers or gate.reserved or not self.is_own(first):
+            return False
+        return sum([piece.count for piece in pieces]) <= lane.room(handler, self._is_rerun(handler), now_ms)
+
     def _parts(self, lane: Lane, handler: str) -> int:
         return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)
 

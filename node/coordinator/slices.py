@@ -142,6 +142,11 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self._ids
 
     @property
+    def first_id(self) -> TaskId:
+        ids = self.ids
+        return ids.runs[0][0] if ids.runs else ids.keys[0]
+
+    @property
     def offsets(self) -> Sequence[int]:
         """The offset of each task."""
         return range(self.offset, self.offset + self.count)

@@ -95,6 +95,11 @@ class ValueLines:
         for number in sorted(epochs.keys() - self._owned.keys()):
             self._owned[number] = OwnedLines(number, epochs[number])
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no line is in memory, and none is known to be in the store."""
+        return not any(owned.lines or owned.shelves for owned in self._owned.values())
+
     def has(self, line: ValueLine) -> bool:
         owned = self._owned.get(line.partition)
         return owned is not None and owned.lines.get(line.number) is line
@@ -169,7 +174,8 @@ class ValueLines:
     def wake_lines(self, numbers: Collection[int]) -> None:
         for owned in self._owned.values() if numbers else ():
             for line in filter(None, map(owned.lines.get, numbers)) if owned.lines else ():
-                self.wake(line)
+                if not (line.is_asking or line.is_ready):  # else it is examined after its turn
+                    self.wake(line)
 
     def look_again(self, partitions: Iterable[int]) -> None:
         """Looks at all lines of these partitions, in memory and in the store."""
@@ -184,7 +190,7 @@ class ValueLines:
         values = self._ledger.values
         free = values.free(head.key, head.rule, self.ending.get(head.key, 0))
         # A former owner of the partition may have asked for the head since we put it into the line.
-        return free or int(next(iter(head.piece.ids)) in values.places)
+        return free or int(head.piece.first_id in values.places)
 
     def turns_of(self, head: InLine) -> Turns:
         is_merged = head.rule.merges and self._ledger.values.open_place(head.key) is not None
