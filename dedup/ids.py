@@ -50,6 +50,8 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
         """Returns the ids at positions ``at .. at + count - 1`` of this batch."""
         if at == 0 and count >= len(self):
             return self
+        if len(self.runs) == 1 and 0 <= at < at + count <= self.runs[0][1]:  # the usual case
+            return Ids(((self.runs[0][0] + at, count),))
         runs: list[tuple[int, int]] = []
         end = at + count
         position = 0

@@ -10,7 +10,7 @@ from attrs import define, field
 
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.partitioning import ROW_BYTES_MAX
+from oncekeeper.log.partitioning import MARKED_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.node.coordinator import messages as m
@@ -24,6 +24,12 @@ HISTORY_WAIT_MS = 100
 READ_BYTES_MAX = 8 << 20
 REST_MS = 1
 SMALL_READ_TASKS = 64
+
+
+def _is_load(item: Item) -> bool:
+    """A large submit for one value has many full rows. They must not make the node read later: that would save
+    nothing, and the tasks of all other values would wait."""
+    return not (type(item) is Fetched and item.batch.per and len(item.batch.bodies) >= MARKED_TASKS_MAX)
 
 
 @define(eq=False, slots=False)
@@ -93,7 +99,7 @@ class LogReader:
         # after LOOK_MS of node/node.py.)
         few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
         exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
-        self._pacer.count(len(items))
+        self._pacer.count(len(items) if tasks == len(items) else sum(map(_is_load, items)))
         if not self._answers:
             asyncio.get_running_loop().call_soon(self._answer)
         self._answers.append(m.WasRead(effect.partition, effect.epoch, tuple(items), next_offset, exhausted))

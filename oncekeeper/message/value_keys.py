@@ -42,12 +42,18 @@ def value_keys(rule: ValueRule, handler: str, bodies: Iterable[bytes]) -> list[b
     order. The first byte depends only on the handler or order."""
     first, begun = _group(f"order {rule.ordered}" if rule.ordered else f"handler {handler}")
     keys = []
+    known: dict[object, bytes] = {}  # only of single numbers and texts, because True equals 1 in a dict
     for body in bodies:
-        digest = begun.copy()
-        for value in values_of(rule, body):
-            text = _text(value)
-            digest.update(b"%d:%b" % (len(text), text))
-        keys.append(first + digest.digest())
+        values = values_of(rule, body)
+        is_simple = len(values) == 1 and type(values[0]) in (int, str)
+        if not is_simple or (key := known.get(values)) is None:
+            digest = begun.copy()
+            for text in map(_text, values):
+                digest.update(b"%d:%b" % (len(text), text))
+            key = first + digest.digest()
+            if is_simple:
+                known[values] = key
+        keys.append(key)
     return keys
 
 

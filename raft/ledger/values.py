@@ -17,10 +17,12 @@ cancelled, the merged one is cancelled.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 
 from oncekeeper.dedup.claims import MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Span, TasksMerged
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
@@ -50,15 +52,21 @@ def admit(state: LedgerState, command: Admit) -> Answered:
 def _check(state: LedgerState, command: Admit) -> None:
     total = state.check_ids("ids", command.ids)
     check_name("handler", command.handler)
-    check_text("rule", command.rule.text)
+    _check_rule(command.rule)
     check_number("partition", command.partition, 0, 2**63 - 1)
-    if command.rule.problem:
-        reject(f"rule: {command.rule.problem}")
     times = total if command.rule.debounce_ms else 0
     if (len(command.keys), len(command.offsets), len(command.times_ms)) != (total * KEY_BYTES, total, times):
         reject("keys and offsets must have an entry for each id, and times_ms only with debounce")
-    for number in (*command.offsets, *command.times_ms):
+    numbers = (0, *command.offsets, *command.times_ms)
+    for number in (min(numbers), max(numbers)):
         check_number("offsets and times_ms", number, 0, 2**62)
+
+
+@lru_cache(maxsize=4096)
+def _check_rule(rule: ValueRule) -> None:
+    check_text("rule", rule.text)
+    if rule.problem:
+        reject(f"rule: {rule.problem}")
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:

@@ -63,6 +63,25 @@ class LogTables(Protocol):
     def put_into(self, database: Database, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]: ...
 
 
+class _BatchReader:
+    """Keeps the batch that it has decoded last, because neighbouring rows often point into the same one."""
+
+    def __init__(self, log: LogTables) -> None:
+        self._log = log
+        self._last: Fetched | None = None
+
+    def tasks_of(self, row: Delayed) -> Fetched | Undecodable:
+        whole = self._last
+        if not (
+            whole and whole.partition == row.partition and whole.base <= row.offset and row.end <= whole.end
+        ):
+            found = self._log.batch_at(row.partition, row.offset, row.count)
+            if isinstance(found, Undecodable):
+                return found
+            whole = self._last = found
+        return Fetched(row.partition, row.offset, whole.batch.part(row.offset - whole.base, row.count))
+
+
 class TableDelays:
     """The DelayStore in the tables of a log."""
 
@@ -132,9 +151,11 @@ class TableDelays:
             return rows_of.due(self._log._rows, numbers, until_ms, after, limit)
 
     def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
-        return fetched_up_to(bytes_max, (found for near in _near(rows) for found in self._fetch_near(near)))
+        reader = _BatchReader(self._log)
+        each = (found for near in _near(rows) for found in self._fetch_near(near, reader))
+        return fetched_up_to(bytes_max, each)
 
-    def _fetch_near(self, rows: Sequence[Delayed]) -> Iterator[FetchedRows]:
+    def _fetch_near(self, rows: Sequence[Delayed], reader: _BatchReader) -> Iterator[FetchedRows]:
         """Yields what ``_fetch`` returns for each row. One query finds all small tasks that were submitted one by
         one."""
         start = rows[0].partition << SHIFT
@@ -143,18 +164,18 @@ class TableDelays:
         for row in rows:
             single = singles.get(start + row.offset)
             if single is None or single[1] != row.due_ms or WAYS[single[2]] != row.then:
-                yield self._fetch(row)
+                yield self._fetch(row, reader)
                 continue
             try:
                 batch, _ = self._log._decoded(single[3], single[4], 1)
             except InvalidTask:
-                yield self._fetch(row)
+                yield self._fetch(row, reader)
             else:
                 yield [(row, Fetched(row.partition, row.offset, batch))]
 
-    def _fetch(self, row: Delayed) -> FetchedRows:
+    def _fetch(self, row: Delayed, reader: _BatchReader) -> FetchedRows:
         return [
-            (part, self._log.batch_at(part.partition, part.offset, part.count))
+            (part, reader.tasks_of(part))
             for part in self.standing(LogPosition(row.partition, row.offset, row.count))
             if part.due_ms == row.due_ms
         ]

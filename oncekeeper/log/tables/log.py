@@ -332,7 +332,8 @@ class TableLog:
         return found
 
     def batch_at(self, partition: int, offset: int, count: int) -> Fetched | Undecodable:
-        """Returns these tasks of one batch, also if they are below the committed position."""
+        """Returns the whole batch that has these tasks, also if it is below the committed position. An
+        ``Undecodable`` stands only for these tasks."""
         place = partition << SHIFT | offset
         rows = self._rows(
             "SELECT place, count, crc, message FROM batches"
@@ -345,7 +346,7 @@ class TableLog:
                     batch, _ = self._decoded(crc, message, length)
                 except InvalidTask as error:
                     return Undecodable(partition, offset, count, message, str(error))
-                return Fetched(partition, offset, batch.part(place - base, count))
+                return Fetched(partition, base & OFFSETS, batch)
         return Undecodable(partition, offset, count, b"", "the log holds no message here: the log is damaged")
 
     def ends(self) -> dict[int, int]:
