@@ -13,7 +13,19 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.delays import answer_of_store
-from oncekeeper.raft.ledger.commands import AllocateIds, Close, PutQueue, Revive
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    AllocateIds,
+    Answered,
+    Claim,
+    Close,
+    Outcome,
+    PutQueue,
+    Rejected,
+    Revive,
+    Settle,
+    Span,
+)
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
@@ -242,5 +254,32 @@ def test_tasks_wait_until_the_ledger_has_the_rules(monkeypatch):
     world.work(10)
     assert (world.started, world.log.delays.counts()) == ([], {})
     world.raise_version()
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_one_proposal_settles_a_task_and_claims_the_next_of_its_account(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    node = world.nodes["n1"]
+    node.answer_all()
+    first, second = world.put("app.book", [7, 7])
+    node.answer_all()
+    node.work_one()
+    assert [[type(command) for command in each.commands] for each in node.asked] == [[Settle, Admit, Claim]]
+    node.answer_one()
+    node.work_one()
+    assert world.starts_of(7) == [first, second]
+
+
+def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    node = world.nodes["n1"]
+    node.answer_all()
+    ids = world.put("app.book", [7, 7])
+    refused = node.asked.popleft()
+    assert [type(command) for command in refused.commands] == [Admit, Claim]
+    node.feed(m.Answers(refused.ticket, (Answered((Span(1, Outcome.LIMITED),)), Rejected("not now"))))
     world.check_end()
     assert world.starts_of(7) == ids
