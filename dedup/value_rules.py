@@ -41,6 +41,9 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     defaults: str = ""
     """A JSON object without spaces. It says for names in ``per`` what counts if the body lacks them. With
     ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret."""
+    call: str = ""
+    """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
+    the function takes a and b by position or name, and c only by name."""
 
     @property
     def merges(self) -> bool:
@@ -76,6 +79,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
             return "debounce_max must not be shorter than debounce"
         if not (self.at_once or self.starts or self.merges):
             return "per needs one of concurrency, rate, ordered, unique and debounce"
+        if self.call and not re.fullmatch(r"[\w,]*;[\w,]*", self.call):
+            return "call must name the function's parameters, as in a,b;c"
         if len(self.text) > RULE_CHARS_MAX:
             return f"the names and options must fit into {RULE_CHARS_MAX} characters"
         return ""

@@ -260,10 +260,11 @@ class Client(TaskQueries, OwnedWrites):
         *,
         traceparent: str = "",
         tracestate: str = "",
+        per: str = "",
         **options: Unpack[SubmitOptions],
     ) -> Handle[Any]:
         """Submits a task for the handler of this name. Only the worker checks the body against the handler's types.
-        The options mean the same as in ``Task.options``.
+        The options mean the same as in ``Task.options``. ``per``: as in ``store``, or else a node is asked.
 
         Raises the same errors as ``Task.submit``.
         """
@@ -272,7 +273,7 @@ class Client(TaskQueries, OwnedWrites):
         if chosen.queue is not None:
             check_options(handler, chosen.queue, chosen.ttr_ms, chosen.key)
         check_bodies([text])
-        queue, per = self._queue_and_rule(handler, chosen)
+        queue, per = (chosen.queue, per) if chosen.queue and per else self._queue_and_rule(handler, chosen)
 
         def store() -> Handle[Any]:
             if chosen.queue is not None and not (traceparent or tracestate):

@@ -15,7 +15,7 @@ import msgspec
 from oncekeeper import context
 from oncekeeper.context import CurrentTask
 from oncekeeper.conversion.calling import Companion
-from oncekeeper.conversion.parameters import called, hints_of
+from oncekeeper.conversion.parameters import called
 from oncekeeper.conversion.signature import Arguments, Signature
 from oncekeeper.declarations.hooks import Middleware
 from oncekeeper.declarations.limits import COUNT_MAX, parse_rate, whole
@@ -208,7 +208,7 @@ class Handler:
             with suppress(
                 InvalidHandler
             ):  # a hint names a class that is defined later: then ``per`` checks it
-                rule_for_bodies(self.declared_rule, function, hints_of(name, function))
+                rule_for_bodies(self.declared_rule, name, function)
         self.keep_result = keep_result
         self.keep_types = keep_types
         self.middleware: Sequence[Middleware] = ()
@@ -269,7 +269,7 @@ class Handler:
         if self.declared_rule is None:
             return ""
         try:
-            return rule_for_bodies(self.declared_rule, self.function, hints_of(self.name, self.function)).text
+            return rule_for_bodies(self.declared_rule, self.name, self.function).text
         except ValueError as error:
             raise InvalidHandler(f"{self.name}: {error}") from None
 

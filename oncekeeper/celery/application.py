@@ -5,18 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from celery import Celery
-from celery.utils.time import rate
 
-from oncekeeper import App, ApplicationError
+from oncekeeper import App, ApplicationError, InvalidHandler
 from oncekeeper.celery import beat, clients, endings, settings
 from oncekeeper.celery.doubt import on_doubt_of
 from oncekeeper.celery.message import CeleryCall, ttr_of
 from oncekeeper.celery.names import APP, fit
 from oncekeeper.celery.runner import TaskRunner
+from oncekeeper.celery.values import calling, rate_of, value_options
 from oncekeeper.celery.worker import CeleryWorker
 
 _CRASHES_MAX = 3
 """How often a task that may run again is tried again after it has crashed its process."""
+_IN_PLACE_MIN = 30  # more than most tasks declare, because each call of ``retry`` may raise their limit
+_IN_PLACE_MAX = 1000  # the most that a handler may have
 
 
 def app_of(celery: Celery) -> App:
@@ -35,7 +37,15 @@ def app_of(celery: Celery) -> App:
         App(APP, threads=worker.concurrency) if worker.has_threads else App(APP, processes=worker.concurrency)
     )
     clients.served[url] = app
-    runners = dict(_declare(app, worker, TaskRunner(app, worker, task)) for task in celery.tasks.values())
+    runners: dict[str, TaskRunner] = {}
+    wrong = []
+    for task in celery.tasks.values():
+        try:
+            runners.update([_declare(app, worker, TaskRunner(app, worker, task))])
+        except InvalidHandler as error:
+            wrong.append(str(error))
+    if wrong:
+        raise ApplicationError("\n".join(wrong))
     if beat.has_rows(celery):
         from oncekeeper.celery import beat_rows  # not at the top: it needs Django
 
@@ -65,22 +75,25 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
         return runner.run(CeleryCall(args, kwargs or {}, id, celery or {}))
 
     queue = getattr(task, "queue", None) or conf.task_default_queue
+    usual = {"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), "rate": rate_of(task)}
+    values = value_options(task)
     declared = app.task(
-        **{"name": fit(task.name), "queue": fit(getattr(queue, "name", queue)), **others},
+        **(usual | values.options | others),
         kind="io" if worker.has_threads else None,
         isolate=not worker.has_threads,
         ttr=ttr_of(task.time_limit) or "none",
-        retries=_CRASHES_MAX,
+        retries=_retries_of(task) if values.retries_in_place else _CRASHES_MAX,
         retry_delay=0.1,
         give_up_on=BaseException,  # only Celery retries after an error
         on_doubt=on_doubt_of(runner),
-        rate=None if conf.worker_disable_rate_limits else _rate_of(task.rate_limit),
-    )(handler)
+    )(calling(task, handler))
     return declared.name, runner
 
 
-def _rate_of(limit: str | float | None) -> str | None:
-    if not (per_second := rate(limit)):
-        return None
-    starts, _, unit = str(limit).partition("/")
-    return f"{starts}/{unit or 's'}" if starts.isdigit() else f"1/{max(1, round(1000 / per_second))}ms"
+def _retries_of(task: Any) -> int:
+    """Returns the handler's ``retries`` if Celery's retries use them up, too. Celery's own limit should come
+    first."""
+    limits = (task.max_retries, getattr(task, "retry_kwargs", {}).get("max_retries") or 0)
+    if None in limits:
+        return _IN_PLACE_MAX
+    return min(max(int(max(limits)) + _CRASHES_MAX, _IN_PLACE_MIN), _IN_PLACE_MAX)

@@ -33,6 +33,7 @@ from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, c
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import OWN_QUEUE, fit
 from oncekeeper.celery.sends import Sends
+from oncekeeper.celery.values import value_options
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -113,6 +114,8 @@ def _direct_entry(celery: Celery, entry: ScheduleEntry) -> DirectEntry:
         raise ValueError(f"overlap must be one of allow, skip, not {overlap!r}")
     if (task := celery.tasks.get(entry.task)) is None:
         raise ValueError(f"overlap needs a task of this application, and {entry.task} is none")
+    if value_options(task).rule:
+        raise ValueError("overlap does not go with a task that has per, unique or debounce")
     queue, expires = options.pop("queue", None) or getattr(task, "queue", None), options.pop("expires", None)
     if options:
         raise ValueError(f"overlap goes only with the options queue and expires, not with {min(options)}")

@@ -62,7 +62,7 @@ class CeleryChannel(base.StdChannel):
         message.delivery_info = {"exchange": exchange, "routing_key": routing_key}
         client, sends = client_of(self._url), sends_here()
         for queue in self._bindings.queues_of(exchange, routing_key):
-            task = ready(message, queue, self._options, sends.since if sends else None)
+            task = ready(message, self._url, queue, self._options, sends.since if sends else None)
             with suppress(KeyConflict):  # an earlier try of this publish has stored it
                 if sends is None:
                     task.to(client)

@@ -24,11 +24,13 @@ from oncekeeper.celery import revokes
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
 from oncekeeper.celery.runner import TaskRunner, mark_failed, sending
+from oncekeeper.celery.sends import RETRIED
 from oncekeeper.celery.worker import CeleryWorker
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 _RAISED = re.compile(
-    r"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp)\w+(: |$)|.*the error was lost with the node$"
+    rf"(?!InDoubt|InvalidHandler|MemoryError|TimeIsUp|Retry: {RETRIED})\w+(: |$)"
+    r"|.*the error was lost with the node$"
 )
 """Matches the reasons of dead letters that the task has raised. All others are the cluster's own."""
 

@@ -23,7 +23,9 @@ from kombu.exceptions import EncodeError
 from kombu.utils import json
 
 from oncekeeper import Client, Handle
+from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit, handler_of
+from oncekeeper.celery.values import as_sent
 
 JSON = "application/json"
 BYTES_MAX = 16 << 20
@@ -66,6 +68,8 @@ class ReadyMessage(msgspec.Struct, frozen=True):
     due: datetime | None = None
     ttr: float | None = None
     priority: int | None = None
+    celery_id: str = ""
+    rule: str = ""
 
     def to(
         self, client: Client, *, now: bool = False, key: str = "", after: Handle[Any] | None = None
@@ -81,13 +85,15 @@ class ReadyMessage(msgspec.Struct, frozen=True):
             after=after,
             if_fails=None if after is None else "run",
             submit_now=now,
+            per=self.rule,
         )
 
 
 def ready(
-    message: Message, queue: str, options: Mapping[str, Any], since: datetime | None = None
+    message: Message, url: str, queue: str, options: Mapping[str, Any], since: datetime | None = None
 ) -> ReadyMessage:
-    """Raises EncodeError if the message is too large. ``options``: Celery's ``broker_transport_options``."""
+    """Raises EncodeError if the message is too large, and NotSupported if it cannot obey its task's rule.
+    ``url`` and ``options``: Celery's ``broker_url`` and ``broker_transport_options``."""
     headers, properties = dict(message.headers), dict(message.properties)
     name, task_id, tag = headers["task"], str(headers.pop("id")), properties.pop("delivery_tag")
     rest: dict[str, Any] = {
@@ -98,11 +104,25 @@ def ready(
         "delivery": message.delivery_info,
         "since": int(time.time() if since is None else since.timestamp()),
     }
+    values, is_unawaited = as_sent(url, name, bool(headers.get("ignore_result")))
+    if values.only_queue not in (None, fit(queue)):
+        raise NotSupported(
+            f"sending the ordered task {name} to the queue {queue!r}",
+            f"tasks keep their order only in one queue, and its queue is {values.only_queue!r}",
+        )
+    due = _time_of(headers.get("eta"))
     args: object
     kwargs: object
     if (parts := _plain_parts(message)) is not None:
         args, kwargs, canvas = parts
         rest["canvas"] = {key: each for key, each in canvas.items() if each is not None}
+        if is_unawaited and not any(canvas.values()) and (due is None or due - datetime.now(UTC) < STEP):
+            rest["may_merge"] = True
+    elif values.rule:
+        raise NotSupported(
+            f"this message of {name}",
+            "nodes must read its arguments to find their value: use plain JSON, without compression and NaN",
+        )
     else:
         args, kwargs = (_encodable(headers.get(each)) for each in _TEXTS)
         rest["headers"] |= {"argsrepr": args, "kwargsrepr": kwargs}
@@ -120,9 +140,11 @@ def ready(
         fit(queue),
         # The id alone is no key, because retries and replacements use it again, and programs may do so.
         f"{task_id[:100]}/{tag}",
-        _time_of(headers.get("eta")),
+        due,
         ttr_of((headers.get("timelimit") or [None])[0]),
         _priority_of(properties.get("priority"), options),
+        task_id,
+        values.rule,
     )
 
 

@@ -38,9 +38,11 @@ from oncekeeper import (
 )
 from oncekeeper.celery import chords, revokes
 from oncekeeper.celery.clients import persistently
+from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.interrupter import Interrupted, Watched
 from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
+from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
 
 Recording = Callable[[CurrentTask], AbstractContextManager[object]]
@@ -64,6 +66,7 @@ class TaskRunner:
         """``usual`` is the call for tasks without arguments, such as those of a schedule."""
         self.task = task
         self._usual = usual
+        self._retries_in_place = value_options(task).retries_in_place
         self.recording: Recording = lambda _: nullcontext()
         self._app = app
         self._worker = worker
@@ -95,6 +98,9 @@ class TaskRunner:
             ):
                 self._send_again(request, sends)
                 return f"not run yet: it is due at {request.eta}"
+            if self._retries_in_place:
+                sends.in_place = request.id
+                request.request_dict["retries"] = request.request_dict.get("retries", 0) + running.attempt - 1
             signals.task_received.send(sender=self._worker, request=request)
             return self._trace(_Attempt(request, sends))
 
@@ -160,11 +166,10 @@ class TaskRunner:
         message = request.message
         message.properties["delivery_tag"] = os.urandom(8).hex()
         message.headers.pop("compression", None)  # kombu has decompressed the body
+        conf = self._worker.app.conf
         with sends.holding():
-            sends.add(
-                self._app.client,
-                ready(message, current_task().queue, self._worker.app.conf.broker_transport_options),
-            )
+            again = ready(message, conf.broker_write_url, current_task().queue, conf.broker_transport_options)
+            sends.add(self._app.client, again)
 
     def _trace(self, attempt: _Attempt) -> object:
         request = attempt.request
@@ -221,6 +226,8 @@ class TaskRunner:
         that moment it is ours."""
         task, has_custom = self.task, trace.task_has_custom
         code = task if has_custom(task, "__call__") else task.run
+        if self._retries_in_place:
+            _refuse_changes(task)
         for name in ("retry", "replace"):
             setattr(task, name, _held(getattr(task, name)))
         with ExitStack() as undo:
@@ -290,8 +297,10 @@ def sending(
         except InDoubt:
             raise
         except Exception:
+            sends.retry_if_asked()
             sends.store_after_failure()
             raise
+        sends.retry_if_asked()
         sends.store()
 
 
@@ -328,6 +337,36 @@ def _or_in_doubt(mark_as_done: Callable[..., None]) -> Callable[..., None]:
             raise Interrupted(reason) from error
 
     return mark
+
+
+def _refuse_changes(task: Any) -> None:
+    """For a task that is retried in place. Its stored message cannot change, and no other can take its place."""
+    retry, replace = task.retry, task.replace
+
+    def refuse(what: str) -> None:
+        if not (task.request.called_directly or task.request.is_eager):
+            raise NotSupported(
+                f"{what} in {task.name}",
+                "an ordered, unique or debounced task keeps its place, so it can only run again as it was sent",
+            )
+
+    @wraps(retry)
+    def retry_unchanged(args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
+        changed = options.keys() - {"exc", "throw", "eta", "countdown", "max_retries"}
+        if args is not None and list(args) != list(task.request.args or ()):
+            changed.add("args")
+        if kwargs is not None and kwargs != task.request.kwargs:
+            changed.add("kwargs")
+        if changed:
+            refuse(f"retry({min(changed)}=…)")
+        return retry(args, kwargs, *more, **options)
+
+    @wraps(replace)
+    def replace_never(*args: Any, **kwargs: Any) -> Any:
+        refuse("replace")
+        return replace(*args, **kwargs)
+
+    task.retry, task.replace = retry_unchanged, replace_never
 
 
 def _held(method: Callable[..., Any]) -> Callable[..., Any]:

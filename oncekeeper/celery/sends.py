@@ -7,20 +7,27 @@
     the last member of a chord                 at once, because the result backend then forgets the chord
 
 The last two kinds have keys that another attempt gives them again, so they run once.
+
+The retry of an ordered, unique or debounced task is not stored at all. The same task is tried again, and so keeps
+its place among the tasks of its value.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from oncekeeper import Client, Handle, KeyConflict, OncekeeperError, UnknownSubmit, current_task
+from oncekeeper import Client, Handle, KeyConflict, OncekeeperError, Retry, UnknownSubmit, current_task
 from oncekeeper.celery.clients import persistently
-from oncekeeper.celery.message import ReadyMessage
+from oncekeeper.celery.errors import NotSupported
+from oncekeeper.celery.message import STEP, ReadyMessage
 
+RETRIED = (
+    "Celery asked for another try; after many of these, only a higher max_retries of the task allows more"
+)
 _BLOCK_MAX = 65_536  # of ``together``
 _running: dict[str, Sends] = {}
 
@@ -32,6 +39,9 @@ class Sends:
         self._since = since
         self.is_repeated = is_repeated
         self.holds = False
+        self.in_place: str | None = None
+        """Celery's id of the running task, if a message with that id means another try of this very task."""
+        self._again: ReadyMessage | None = None
         self._client = client
         self._task_id = task_id
         self._held: list[ReadyMessage] = []
@@ -70,10 +80,27 @@ class Sends:
             name, sent = self._chord
             self._once(message, f"chord/{name}/{len(sent)}")
             sent.append(message)
+        elif client is self._client and self.holds and message.celery_id == self.in_place:
+            if message.due is not None and message.due - datetime.now(UTC) > STEP:
+                raise NotSupported(
+                    f"this retry of {message.handler}", f"it may wait at most {STEP.days} days"
+                )
+            self._again = message
         elif client is self._client and self.holds:
             self._held.append(message)
         else:
             message.to(client, now=True)
+
+    def retry_if_asked(self) -> None:
+        """Raises Retry if Celery has sent the task again, and that must happen in place."""
+        if self._again is None:
+            return
+        for message in self._held:  # of ``on_retry``, for example
+            with suppress(KeyConflict):
+                persistently(partial(message.to, self._client, now=True))
+        now = datetime.now(UTC)
+        # With 0, the handler's growing ``retry_delay`` would apply.
+        raise Retry(RETRIED, after=max((self._again.due or now) - now, timedelta(milliseconds=1)))
 
     def store(self) -> None:
         """The task has ended without a failure, and its handler is about to return."""

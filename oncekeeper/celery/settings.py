@@ -191,7 +191,7 @@ OPTIONS_THAT_WORK: Final = """
     rate_limit request_stack resultrepr_maxsize retry_on_worker_lost serializer soft_time_limit store_eager_result
     store_errors_even_if_ignored throws time_limit track_started trail typing"""
 """Of a task. Those that ``Task`` does not declare, such as ``autoretry_for`` and ``queue``, are read by Celery's
-decorator or sender, and work too."""
+decorator or sender, and work too. doubt.py and values.py read the options that Oncekeeper adds."""
 HARMLESS_OPTIONS: Final = "acks_on_failure reject_on_worker_lost send_events"
 WARNED_OPTIONS: Final = {"acks_on_failure_or_timeout": _NO_REQUEUE, "acks_on_timeout": _NO_REQUEUE}
 _ON_THREADS: Final = {"soft_time_limit": SettingRule("as in Celery, it needs worker_pool='prefork'")}

@@ -5,15 +5,23 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
 
+from oncekeeper.conversion.parameters import hints_of
 from oncekeeper.declarations.limits import rate_text
-from oncekeeper.declarations.value_fields import check_parameter, default_digests, value_field
+from oncekeeper.declarations.value_fields import call_text, check_parameter, default_digests, value_field
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, RULE_CHARS_MAX, WAIT_MS_MAX, ValueRule
+from oncekeeper.errors import InvalidHandler
 
 _DEBOUNCES = 10  # debounce_max is so many times debounce, unless it is given
+
+
+CALLS = "oncekeeper_calls"
+"""An adapter's handler takes ``args`` and ``kwargs``, and calls the user's function with them. This attribute of
+the handler has that function, whose parameters ``per`` then names."""
 
 
 class OrderMember(NamedTuple):
@@ -36,7 +44,7 @@ def declared_rule(
     """Returns the rule with the names that the user gave; None if the options ask for none. Raises ValueError.
 
     ``limits``: the handler's concurrency, starts and window_ms. With ``per`` they go into the rule."""
-    names = _names(per, function)
+    names = _names(per, getattr(function, CALLS, function))
     if not isinstance(ordered, bool | str) or ordered == "":
         raise ValueError(f"ordered={ordered!r} must be True, False, or the name of an order")
     if ordered and not names:
@@ -87,18 +95,28 @@ def _names(per: object, function: Callable[..., Any]) -> tuple[str, ...]:
     return names
 
 
-def rule_for_bodies(declared: ValueRule, function: Callable[..., Any], hints: Mapping[str, Any]) -> ValueRule:
+def rule_for_bodies(declared: ValueRule, name: str, function: Callable[..., Any]) -> ValueRule:
     """Returns the rule as logs and nodes need it: with the names that the fields have in JSON, and with their
-    defaults. Raises ValueError if a name cannot be a value."""
+    defaults. ``name`` is the handler's. Raises ValueError if a name cannot be a value, and InvalidHandler if a type
+    hint cannot be resolved."""
+    call, hints = "", {}
+    if (called := getattr(function, CALLS, None)) is None:
+        hints = hints_of(name, function)
+    else:
+        function, call = called, call_text(called, declared.per)
+        with suppress(
+            InvalidHandler
+        ):  # Celery and Django need no hints, so these may be only for type checkers
+            hints = hints_of(name, function)
     defaults: Mapping[str, object]
     if declared.per == ALL_ARGUMENTS:
         per, defaults = ALL_ARGUMENTS, default_digests(function)
     else:
-        fields = [value_field(name, function, hints) for name in declared.per.split(",")]
+        fields = [value_field(each, function, hints) for each in declared.per.split(",")]
         per = ",".join(field.path for field in fields)
         defaults = {field.path: field.default for field in fields if field.default is not None}
     text = json.dumps(defaults, separators=(",", ":")).replace(" ", "\\u0020") if defaults else ""
-    rule = msgspec.structs.replace(declared, per=per, defaults=text)
+    rule = msgspec.structs.replace(declared, per=per, defaults=text, call=call)
     if len(rule.text) > RULE_CHARS_MAX:
         raise ValueError(
             f"the names and defaults that make up the value need more than {RULE_CHARS_MAX} characters: "

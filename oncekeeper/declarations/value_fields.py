@@ -17,6 +17,7 @@ from msgspec import inspect as kinds
 from oncekeeper.conversion import parameters
 from oncekeeper.conversion.pydantic_models import is_model
 from oncekeeper.conversion.values import UNENCODABLE, encode_json
+from oncekeeper.dedup.value_rules import ALL_ARGUMENTS
 from oncekeeper.message.value_keys import OTHER_NAMES, default_digest
 
 _VALUES = (
@@ -86,6 +87,16 @@ def default_digests(function: Callable[..., Any]) -> dict[str, str]:
             plain = _plain(each.default)
             digests[each.name] = default_digest(plain) if plain is not None or each.default is None else ""
     return digests
+
+
+def call_text(function: Callable[..., Any], per: str) -> str:
+    """Returns ``ValueRule.call``. It leaves out the names that ``per`` does not need, because messages carry it."""
+    known = named_parameters(function)
+    needed = known.keys() if per == ALL_ARGUMENTS else {name.partition(".")[0] for name in per.split(",")}
+    positional = [name for name, each in known.items() if each.kind in parameters.POSITIONAL]
+    by_name_only = [name for name in known if name in needed and name not in positional]
+    placed = ",".join(name if name in needed else "" for name in positional).rstrip(",")
+    return f"{placed};{','.join(by_name_only)}"
 
 
 def _plain(default: object) -> object:

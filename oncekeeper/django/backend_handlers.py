@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -65,6 +66,8 @@ def declare(task: Any, sender: type) -> Declared:
         update(result, _return_value=value)
         return value
 
+    # So ``per`` names the parameters of the task's function, and no time of ours counts as an argument.
+    run.oncekeeper_calls = partial(task.func, None) if task.takes_context else task.func  # type: ignore[attr-defined]
     options = dict(getattr(task.func, OPTIONS, {}))
     if (check := options.pop("check", None)) is not None:
         options["on_doubt"] = "check"

@@ -52,10 +52,12 @@ class ProjectApp(App):
             options.get("kind") == "pulled"
         ):  # such a task needs a limit, or a dead program would keep it for ever
             options = {**options, "ttr": options.get("ttr") or self.settings.task_defaults.get("ttr", 30)}
-        if (options.get("kind") == "cpu" or options.get("isolate")) and options.get("concurrency") is None:
-            # THREADS does not count processes, of which a large machine has one for each core.
-            options = {**options, "concurrency": self.settings.threads}
-        return super()._make(name, function, options)
+        handler = super()._make(name, function, options)
+        if handler.kind in ("cpu", "isolated") and not handler.concurrency:
+            # THREADS does not count processes, of which a large machine has one for each core. It is set here and
+            # not as an option, because with ``per`` the option would hold for each value.
+            handler.concurrency = self.settings.threads
+        return handler
 
 
 app = ProjectApp()

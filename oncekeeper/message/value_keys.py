@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule
+from oncekeeper.message import calls
 from oncekeeper.message.envelope import UNDECODABLE
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}")
@@ -32,7 +33,8 @@ _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 def values_of(rule: ValueRule, body: bytes) -> tuple[object, ...]:
     """Returns what the body has for each name in ``rule.per``."""
     try:
-        return _reader(rule.per, rule.defaults)(body)
+        read = _reader(rule.per, rule.defaults)
+        return tuple(map(_untagged, read(calls.by_name(rule.call, body)))) if rule.call else read(body)
     except UNDECODABLE:  # a number that is too large for a float, for example
         return (body.decode(errors="replace"),)
 
@@ -45,6 +47,8 @@ def value_keys(rule: ValueRule, handler: str, bodies: Iterable[bytes]) -> list[b
     known: dict[object, bytes] = {}  # only of single numbers and texts, because True equals 1 in a dict
     for body in bodies:
         values = values_of(rule, body)
+        if rule.call and rule.merges and (own := calls.own_id(body)):
+            values = (*values, own.hex())
         is_simple = len(values) == 1 and type(values[0]) in (int, str)
         if not is_simple or (key := known.get(values)) is None:
             digest = begun.copy()
@@ -88,7 +92,11 @@ def _text(value: object) -> bytes:
 
 
 def _untagged(value: object) -> object:
-    """Removes what ``keep_types`` adds (oncekeeper/conversion/tagged.py). Other producers do not write it."""
+    """Removes what ``keep_types`` adds (oncekeeper/conversion/tagged.py). Other producers do not write it.
+    Celery's JSON has such tags, too."""
+    if isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:
+        inner = value["__value__"]
+        return inner.get("hex") if value["__type__"] == "uuid" and isinstance(inner, dict) else inner
     if not isinstance(value, dict) or value.keys() != {"$type", "value"}:
         return value
     if value["$type"] != "dict":

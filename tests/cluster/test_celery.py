@@ -21,6 +21,7 @@ from kombu.exceptions import ContentDisallowed
 
 from oncekeeper import TaskInfo
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
+from oncekeeper.dedup.ids import keyed_id
 from tests.support.celery_tasks import HOME, Shop, running_shop, survives_kills_and_revokes
 from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_postgres
@@ -243,6 +244,100 @@ def test_why_and_task_show_take_celerys_id(shop: Shop):
     assert shop.command("why", done.id)["id"] == executed.id
     assert shop.command("task", "show", later.id)["id"] == delayed.id
     shop.client.handle(delayed.id).cancel()
+
+
+def test_a_retry_and_a_dead_letter_hold_back_only_their_account(shop: Shop):
+    shop.post.delay("a", retries=2)
+    failed = shop.post.delay("b", "main", fails=True)
+    last = shop.post.delay(account="main", entry="c")
+    dead = task_of(shop, failed, "dead")
+    assert shop.post.delay("d", "other").get(WAIT_S) == "d"
+    assert shop.effects("main") == ["a0", "a1", "a2", "b0"]
+    shop.set("mended b")
+    shop.command("task", "retry", dead.id)
+    assert last.get(WAIT_S) == "c"
+    assert shop.effects("main")[4:] == ["b0", "c0"]
+
+
+def test_equal_calls_are_merged_but_neither_a_retry_nor_a_step_of_a_chain(shop: Shop):
+    shop.index.delay("unique")
+    eventually("it runs", lambda: shop.effects("unique"))
+    merged = shop.index.apply_async(kwargs={"depth": 1, "name": "unique"}, delivery_tag="tag")
+    handle = shop.client.handle(keyed_id("celery", f"{merged.id}/tag"))
+    eventually("it is merged", lambda: handle.info().merged_into)
+    assert merged.get(WAIT_S) is None
+    chain = (shop.index.si("unique") | shop.echo.si("end")).delay()
+    eventually("the step runs, too", lambda: len(shop.effects("unique")) == 2)
+    shop.set("go unique")
+    assert chain.get(WAIT_S) == "end"
+    eventually("both were retried", lambda: shop.effects("unique").count("1/1") == 2)
+    assert sorted(shop.effects("unique")) == ["1/0", "1/0", "1/1", "1/1"]
+
+
+@pytest.mark.nightly
+def test_an_account_keeps_its_order_through_crashes_requeues_chords_and_other_tasks(shop: Shop):
+    shop.set("trap posting crashes")
+    shop.post.delay("crashes", "mixed")
+    shop.post.delay("requeued", "mixed", requeues=True)
+    broken = shop.audit.delay("mixed", is_broken=True)
+    members = [shop.post.si("x", "mixed", retries=1), shop.post.si("y", "mixed")]
+    assert (chord(members, shop.echo.s()) | shop.post.si("z", "mixed")).delay().get(WAIT_S) == "z"
+    before = ["crashes0", "crashes1", "requeued0", "requeued1", *["audit"] * 4]
+    assert shop.effects("mixed") == [*before, "x0", "x1", "y0", "z0"]
+    assert (broken.state, type(broken.result)) == ("FAILURE", OSError)
+
+
+@pytest.mark.nightly
+def test_a_revoked_retry_and_a_countdown_let_their_account_go_on(shop: Shop):
+    late = shop.post.apply_async(["late", "countdown"], countdown=3600)
+    first = shop.post.delay("a", "revokes", retries=1000, options={"countdown": 2, "max_retries": 1000})
+    last = shop.post.delay("b", "revokes")
+    eventually("it is retried", lambda: first.state == "RETRY")
+    first.revoke()
+    assert (last.get(WAIT_S), first.state, shop.effects("revokes")[-1]) == ("b", "REVOKED", "b0")
+    assert (shop.post.delay("early", "countdown").get(WAIT_S), late.state) == ("early", "PENDING")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("how", "error"),
+    [
+        ({"replaces": True}, "does not support replace in post"),
+        ({"retries": 1, "options": {"kwargs": {}}}, r"does not support retry\(kwargs=…\) in post"),
+        ({"retries": 1, "options": {"queue": "slow"}}, r"does not support retry\(queue=…\) in post"),
+        ({"retries": 1, "options": {"countdown": 31 * 86_400}}, "at most 30 days"),
+        ({"retries": 99, "options": {"countdown": 0, "max_retries": 99}}, "only a higher max_retries"),
+    ],
+)
+def test_an_ordered_task_fails_if_it_cannot_keep_its_place(shop: Shop, how: dict[str, Any], error: str):
+    with pytest.raises(Exception, match=error):
+        shop.post.delay("a", error, **how).get(WAIT_S)
+
+
+@pytest.mark.nightly
+def test_a_burst_runs_once_with_the_newest_arguments(shop: Shop):
+    for text in ("first", "second", "third"):
+        shop.draft.delay("burst", text)
+    assert shop.draft.delay(text="last", name="burst").get(WAIT_S) is None
+    eventually("it runs", lambda: "last" in shop.effects("burst"))
+    assert shop.effects("burst") == ["last"]
+
+
+@pytest.mark.nightly
+def test_a_limit_holds_also_for_a_sender_that_lacks_the_task(shop: Shop):
+    first = shop.export.delay(7, "one")
+    eventually("it runs", lambda: shop.effects("exports"))
+    send = (
+        f"import celery; celery.Celery(broker={shop.app.conf.broker_url!r}).send_task('export', ['7', 'two'])"
+    )
+    subprocess.run([sys.executable, "-c", send], check=True)
+    shop.set("go other")
+    shop.export.delay(8, "other").get(WAIT_S)
+    assert shop.effects("exports") == ["one", "other"]
+    shop.set("go one")
+    shop.set("go two")
+    first.get(WAIT_S)
+    eventually("the second runs", lambda: shop.effects("exports") == ["one", "other", "two"])
 
 
 def rule(shop: Shop, result: Any, verdict: str) -> None:

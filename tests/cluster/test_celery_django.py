@@ -128,7 +128,7 @@ print((charge.si(7) | add.si(1, 2)).delay().get(timeout=60))
 
 @pytest.mark.nightly
 def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_path: Path) -> None:
-    setting, task, _own_api = examples("start/from-celery.md", "python")
+    setting, task, _per_customer, _own_api = examples("start/from-celery.md", "python")
     (commands,) = examples("start/from-celery.md", "console")
     _install, up, schedules = commands_of(commands)
     project = Path(shutil.copytree(PROJECT, tmp_path / "mysite"))

@@ -144,6 +144,46 @@ def celery_of(home: Path) -> Celery:
                     raise
         return "gone"
 
+    def wait_for(name: str) -> None:
+        while not (home / f"go {name}").exists():
+            time.sleep(0.02)
+
+    @task(bind=True, per="account", ordered=True, acks_late=True, default_retry_delay=0.2)
+    def post(self: Task, entry: str, account: str = "main", **how: Any) -> str:
+        write(home, f"{account} {entry}{self.request.retries}")
+        die_once(home, f"posting {entry}")
+        if how.get("fails") and not (home / f"mended {entry}").exists():
+            raise KeyError(entry)
+        if self.request.retries < how.get("retries", 0):
+            raise self.retry(**how.get("options", {}))
+        if how.get("replaces"):
+            return self.replace(echo.s(1))
+        if how.get("requeues") and not self.request.delivery_info["redelivered"]:
+            raise Reject(entry, requeue=True)
+        return entry
+
+    @task(per="account", ordered=True, if_dead="run", autoretry_for=(OSError,), default_retry_delay=0)
+    def audit(account: str, is_broken: bool = False) -> None:
+        write(home, f"{account} audit")
+        if is_broken:
+            raise OSError(account)
+
+    @task(bind=True, unique="unfinished", ignore_result=True, default_retry_delay=0)
+    def index(self: Task, name: str, depth: int = 1) -> None:
+        write(home, f"{name} {depth}/{self.request.retries}")
+        wait_for(name)
+        if not self.request.retries:
+            raise self.retry()
+
+    @task(per="name", debounce="5s", ignore_result=True)
+    def draft(name: str, text: str) -> None:
+        write(home, f"{name} {text}")
+
+    @task(per="tenant", concurrency=1)
+    def export(tenant: Any, name: str) -> None:
+        write(home, f"exports {name}")
+        wait_for(name)
+
     if url := app.conf.get("shop_database"):
         from sqlalchemy import create_engine, text
 

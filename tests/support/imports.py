@@ -75,6 +75,7 @@ PURE = (
     "oncekeeper/message/flows.py",
     "oncekeeper/log/partitioning.py",
     "oncekeeper/log/port.py",
+    "oncekeeper/message/calls.py",
     "oncekeeper/message/value_keys.py",
 )
 """Files that use no clock, no I/O and no randomness, so that the simulation can run them as they are."""

@@ -86,3 +86,25 @@ class Behaviour:
         for wrong in ("1", "", "k" + "0" * 32, "../why", 1):
             self.assertRaises(TaskResultDoesNotExist, backend.get_result, wrong)
         self.assertRaises(TaskResultMismatch, views.fail.get_result, views.add.enqueue(1).id)
+
+    def items(self, beginning):
+        found = Order.objects.filter(item__startswith=beginning).order_by("pk")
+        return [each.item.removeprefix(beginning) for each in found]
+
+    def test_an_account_keeps_its_order_however_it_is_passed(self):
+        with transaction.atomic():
+            views.post.enqueue("flaky")
+            views.post.enqueue("second", "main")
+            last = views.post.enqueue(account="main", entry="third")
+        self.ended(last)
+        self.assertEqual(self.items("main "), ["flaky", "flaky", "second", "third"])
+
+    def test_a_merged_task_has_the_result_of_the_one_that_ran(self):
+        with transaction.atomic():
+            results = [views.render.enqueue(7, "old"), views.render.enqueue(text="new", document=7)]
+        ended = [self.ended(each) for each in results]
+        self.assertEqual(self.items("render "), ["7 new"])
+        self.assertEqual(
+            [(each.id, each.status, each.return_value) for each in ended],
+            [(each.id, "SUCCESSFUL", "render 7 new") for each in results],
+        )

@@ -7,7 +7,7 @@ from django.tasks import task
 from django.tasks.exceptions import TaskException
 from django.test import TestCase, override_settings
 
-from oncekeeper import InvalidHandler
+from oncekeeper import InvalidHandler, InvalidTask
 from oncekeeper.django import app
 from oncekeeper.django.backend import task_options
 from oncekeeper.django.models import OutboxTask
@@ -20,6 +20,10 @@ from .behaviour import Behaviour
 @task
 def of_a_test():
     return 1
+
+
+def rename(context, user_id):
+    pass
 
 
 class InMemory(Behaviour, TestCase):
@@ -59,6 +63,28 @@ class InMemory(Behaviour, TestCase):
         result = self.ended(views.add.using(run_after=due).enqueue(1))
         self.assertEqual(result.task.run_after, due)
         self.assertTrue(result.enqueued_at < due <= result.started_at < due + timedelta(minutes=1))
+
+    def test_unique_compares_only_the_arguments_of_the_function(self):
+        results = [
+            views.index.enqueue(7),
+            views.index.enqueue(depth=1, document=7),
+            views.index.enqueue(7, 2),
+        ]
+        first, second, other = (self.ended(each).return_value for each in results)
+        self.assertEqual((sorted(self.items("index ")), first == second != other), (["7 1", "7 2"], True))
+
+    def test_a_wrong_rule_for_values_is_refused(self):
+        for per in ("user", "context", "args"):
+            wrong = task_options(per=per, ordered=True)(rename)
+            with self.assertRaisesMessage(InvalidHandler, f"no parameter {per}: name one of user_id"):
+                task(takes_context=True)(wrong)
+        with self.assertRaisesMessage(InvalidTask, "only in one queue"):
+            views.post.using(queue_name="mail").enqueue("cups")
+
+    def test_threads_limit_the_processes_of_all_values_together(self):
+        for options in ({"ordered": True}, {"concurrency": 1}):
+            handler = app._make("resize", lambda user: None, {"isolate": True, "per": "user", **options})
+            self.assertEqual((handler.concurrency, handler.declared_rule.at_once), (app.settings.threads, 1))
 
     def test_wrong_options_are_named(self):
         self.assertRaisesMessage(InvalidHandler, "must stand below @task", task_options(retries=1), views.add)

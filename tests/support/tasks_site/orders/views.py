@@ -68,6 +68,26 @@ def wait_for(file):
         time.sleep(0.02)
 
 
+@task(takes_context=True)
+@task_options(per="account", ordered=True, retries=1, retry_delay=0.2)
+def post(context, entry, account="main"):
+    Order.objects.create(item=f"{account} {entry}")
+    if entry == "flaky" and context.attempt == 1:
+        raise KeyError(entry)
+
+
+@task
+@task_options(unique="waiting")
+def index(document, depth=1):
+    return Order.objects.create(item=f"index {document} {depth}").pk
+
+
+@task
+@task_options(per="document", debounce="1s")
+def render(document, text):
+    return Order.objects.create(item=f"render {document} {text}").item
+
+
 def _write_and_die(name):
     with Path(name).open("a") as file:
         file.write("effect\n")
