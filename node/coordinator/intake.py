@@ -164,11 +164,13 @@ class Intake:
             self._state.effects.append(self._copies.look_up(doubled))
             looked_up = set(doubled)
             pieces = [piece for piece in pieces if piece not in looked_up]
+        entered = self._lines.entered
         self._join_and_sort(
             list(self._backlog.admit(event.partition, pieces))
             if line is None
             else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
         )
+        self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
         for piece in join(pieces, self._state.wall_ms, self._may_join_unsorted):
@@ -536,7 +538,7 @@ class Intake:
             )
             room -= self._state.delays.tasks
             is_open = is_open and self._state.delays.tasks < DEFERRING_MAX
-        if is_open:
+        if is_open and not self._lines.waits_for_loads:
             self._state.effects.extend(
                 self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
             )

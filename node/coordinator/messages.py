@@ -43,6 +43,7 @@ class ValueSettings(msgspec.Struct, frozen=True):
     sweep_rows: int = 256  # rows of one step of a sweep (value_shelf.py)
     sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
     idle_ms: int = 5_000  # how long a blocked line stays in memory
+    read_max: int = 512  # tasks of one read while many have a rule; each may need a line, which holds up Raft
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):

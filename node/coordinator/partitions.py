@@ -94,6 +94,8 @@ class _Partition:
     committed: int
     reading: bool = False
     is_held: bool = False
+    reads_little: bool = False
+    """Whether the last read had many tasks with a rule for their value."""
     exhausted: bool = False
     has_grown: bool = False
     """Whether tasks were appended while the partition was being read. The read may have missed them."""
@@ -305,7 +307,8 @@ class Partitions:
                         break
             if count:
                 partition.reading, partition.reads_again = True, again
-                tasks_max = min(count, room, self._settings.read_max)
+                bounds = self._settings.values if partition.reads_little else self._settings
+                tasks_max = min(count, room, bounds.read_max)
                 room -= tasks_max
                 reads.append(m.Read(number, partition.epoch, offset, tasks_max))
         return reads
@@ -322,9 +325,14 @@ class Partitions:
             is_hidden = event.next_offset <= partition.left.lines[partition.reads_again].first
             partition.left_hidden = is_hidden and not has_grown
         else:
-            partition.exhausted = event.exhausted and not has_grown
+            # A small read may have stopped before a large row.
+            partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
             partition.next_offset = event.next_offset
         return True
+
+    def had_rules(self, number: int, tasks: int) -> None:
+        """So many tasks of the last read had a rule for their value."""
+        self._owned[number].reads_little = 2 * tasks >= self._settings.values.read_max
 
     def hold_reads(self, number: int, epoch: int, holds: bool) -> None:
         """Reads nothing more of the partition while tasks of the last read must not be overtaken."""

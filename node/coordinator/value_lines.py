@@ -71,6 +71,8 @@ class ValueLines:
     """None if the log keeps no delayed tasks."""
     tasks = 0
     """How many tasks wait in memory."""
+    entered = 0
+    """How many tasks have ever come."""
     now_ms = 0
     ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
@@ -111,6 +113,7 @@ class ValueLines:
         if not self._partitions.is_ours(piece):
             return []
         self._is_used = True
+        self.entered += piece.count
         piece.enter(SliceState.IN_LINE)
         owned, places = self._owned[piece.partition], self._ledger.values.places
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
@@ -275,6 +278,17 @@ class ValueLines:
     def overflow(self) -> int:
         """How many tasks take the room of others, because the lines cannot go to the store."""
         return 0 if self._may_store else self.tasks
+
+    @property
+    def waits_for_loads(self) -> bool:
+        """Whether reading must pause. A new line cannot go to the store before it has asked what waits there."""
+        most, owned = self._settings.ready_max, self._owned.values()
+        if self.tasks <= most or sum([len(each.wanted) for each in owned]) <= most:
+            return False
+        return (
+            sum([line.tasks for each in owned for line in each.wanted.values() if line.known_to == UNKNOWN])
+            > most
+        )
 
     def _cut(self, line: ValueLine, kept: int) -> None:
         if self.store is None or not self._may_store or (line.tasks <= kept and line.known_to == ALL):

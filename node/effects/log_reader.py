@@ -26,10 +26,14 @@ REST_MS = 1
 SMALL_READ_TASKS = 64
 
 
+def _is_marked(item: Item) -> bool:
+    return type(item) is Fetched and bool(item.batch.per)
+
+
 def _is_load(item: Item) -> bool:
     """A large submit for one value has many full rows. They must not make the node read later: that would save
     nothing, and the tasks of all other values would wait."""
-    return not (type(item) is Fetched and item.batch.per and len(item.batch.bodies) >= MARKED_TASKS_MAX)
+    return not (_is_marked(item) and item.end - item.base >= MARKED_TASKS_MAX)
 
 
 @define(eq=False, slots=False)
@@ -91,7 +95,8 @@ class LogReader:
         )
         next_offset = items[-1].end if items else effect.offset
         tasks, size = next_offset - effect.offset, sum(map(bytes_of, items))
-        if size >= ROW_BYTES_MAX and not self._rests:
+        is_large = size >= ROW_BYTES_MAX or (tasks >= MARKED_TASKS_MAX and any(map(_is_marked, items)))
+        if is_large and not self._rests:
             self._rests = True
             asyncio.get_running_loop().call_later(REST_MS / 1000, self._has_rested)
         # A read that stayed far below its limits has reached the partition's end, so the next read waits for a

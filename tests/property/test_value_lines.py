@@ -283,3 +283,24 @@ def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeyp
     node.feed(m.Answers(refused.ticket, (Answered((Span(1, Outcome.LIMITED),)), Rejected("not now"))))
     world.check_end()
     assert world.starts_of(7) == ids
+
+
+def test_a_backlog_of_many_values_is_read_in_small_steps_up_to_its_end(monkeypatch):
+    never_fails(monkeypatch)
+    reads, perform = [], SlowStoreNode.perform
+
+    def noting(node, effect):
+        if (
+            isinstance(effect, m.Read)
+            and effect.partition == 0
+            and 0 < effect.offset < node.world.log.ends()[0]
+        ):
+            reads.append(effect.tasks_max)
+        perform(node, effect)
+
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, ready_max=40, values=m.ValueSettings(read_max=8))
+    world.nodes["n1"].answer_all()
+    monkeypatch.setattr(SlowStoreNode, "perform", noting)
+    world.put("app.book", list(range(400)))
+    world.check_end()
+    assert (max(reads), len(world.effects)) == (8, 400)
