@@ -9,8 +9,6 @@ import heapq
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
@@ -19,11 +17,9 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     delays_of,
     fetch_heads,
-    has_no_time,
     waits_for_value,
 )
 from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, Undecodable
-from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.history.model import NoCursor
 
 CURSOR = "due."
@@ -100,19 +96,13 @@ def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
     delays = delays_of(log)
     if delays is not None and not isinstance(log, KeyedLog):
         found = [
-            Located(row.partition, row.offset, without_number(item.batch))
+            Located(row.partition, row.offset, item.batch)
             for row, item in delays.fetch(delays.find(task_id))
             if isinstance(item, Fetched)
         ]
         if found:
             return found
     return log.find(task_id)
-
-
-def without_number(batch: TaskBatch) -> TaskBatch:
-    """Clears a due time that is only a marker (``has_no_time``). On Kafka the message has the due time of its
-    row, even if that is such a marker."""
-    return msgspec.structs.replace(batch, due_ms=0) if has_no_time(batch.due_ms) else batch
 
 
 def stored_places(log: TaskLog, task_id: TaskId) -> list[LogPosition]:

@@ -6,13 +6,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 
-import msgspec
-
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_RESUMED_MS, Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
-from oncekeeper.node.operations.delayed_tasks import without_number
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -76,7 +73,7 @@ def _of_lines(
     next_ms = lines[-1][0].line + 2 if len(page) == ROWS or len(lines) == LOOKED_AT else 0
     lines += (delays.due(partitions, number + 1, Delayed(number, -1, 0), 2) for number in oldest)
     heads = [
-        (row.line, msgspec.structs.replace(item, batch=without_number(item.batch)))
+        (row.line, item)
         for row, item in fetch_heads(delays, sorted({row for line in lines for row in line}))
         if isinstance(item, Fetched)
     ]

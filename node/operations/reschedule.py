@@ -57,7 +57,6 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachab
 from oncekeeper.node.coordinator.delays import is_far_retry
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
-from oncekeeper.node.operations.delayed_tasks import without_number
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -469,7 +468,7 @@ def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> T
         found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
         return next((item.batch for _, item in found if isinstance(item, Fetched)), None)
     is_in_line = any(waits_for_value(row.due_ms) for row in rows)
-    batches = (without_number(place.batch) for place in known.places)
+    batches = (place.batch for place in known.places)
     return next((batch for batch in batches if is_in_line or batch.due_ms <= now_ms), None)
 
 

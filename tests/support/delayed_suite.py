@@ -13,7 +13,18 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
-from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, Delayed, DelayStore, LogPosition, enqueued
+from oncekeeper.log.delay_port import (
+    ENQUEUE,
+    RUN,
+    Deferral,
+    Delayed,
+    DelayStore,
+    LogPosition,
+    enqueued,
+    when_admitted,
+    when_executed,
+    when_resumed,
+)
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.operations.delayed_tasks import BEGIN, delayed_page
@@ -165,6 +176,16 @@ def test_what_was_moved_and_is_enqueued_tells_by_which_time(log: Log) -> None:
     (read,) = log.read(row.partition, end, 10, 10**6)
     assert isinstance(read, Fetched)
     assert read == Fetched(row.partition, end, again, read.stored_ms)
+
+
+@pytest.mark.parametrize("own_ms", [0, NOW_MS])
+def test_tasks_keep_their_own_due_time_whatever_they_wait_for(log: Log, own_ms: int) -> None:
+    (task,) = submit(log, 10, 3, own_ms)
+    place = LogPosition(task.partition, task.offset, 3)
+    log.delays.defer([msgspec.structs.replace(task, due_ms=when_admitted(bytes(16)))])
+    for due_ms in (NOW_MS + 50, when_resumed("q"), NOW_MS, when_executed(7, False), NOW_MS + 60):
+        assert [item.batch for _, item in log.delays.fetch(log.delays.standing(place))] == [task.batch]
+        assert log.delays.move([place], due_ms) == 3
 
 
 def test_what_somebody_else_moved_meanwhile_is_not_moved_by_the_time_it_had(log: Log) -> None:

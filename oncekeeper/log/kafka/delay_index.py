@@ -47,6 +47,7 @@ from oncekeeper.log.delay_port import (
     counted,
     fetched_up_to,
     gathered,
+    has_no_time,
 )
 from oncekeeper.log.delay_table import OFFSETS, SHIFT, Row
 from oncekeeper.log.embedded.file import transaction
@@ -54,6 +55,7 @@ from oncekeeper.log.kafka.marks import RecordMark
 from oncekeeper.log.kafka.records import StoredRecord, items
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
 from oncekeeper.log.port import Fetched, Gap, Undecodable
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 
 _log = logging.getLogger("oncekeeper.kafka")
@@ -95,6 +97,8 @@ CREATE TABLE IF NOT EXISTS marks (
     offset INTEGER NOT NULL,        -- the mark of the last record below it
     checksum INTEGER NOT NULL
 )"""
+# An index may lack this table, too. It has only the tasks whose own due time is not ``usual_due_ms``.
+_OWN_DUES = "CREATE TABLE IF NOT EXISTS own_dues (place INTEGER PRIMARY KEY, due_ms INTEGER NOT NULL)"
 
 
 class IndexUnusable(LogUnusable):
@@ -120,6 +124,15 @@ class DelayChange(msgspec.Struct, frozen=True, gc=False):
     way: int = 0
     head: int = 0
     message: bytes = b""
+    own_due_ms: int | None = None
+
+
+def usual_due_ms(batch: TaskBatch, waits_for_ms: int) -> int:
+    """Returns the due time with which tasks were submitted, if their records name none. A task with ``then`` must
+    have one."""
+    if not has_no_time(waits_for_ms):
+        return waits_for_ms
+    return max(1, batch.submitted_ms) if batch.then else 0
 
 
 class IndexFile:
@@ -209,6 +222,7 @@ class DelayIndex(IndexFile):
                 kept = self._keep() if found | {"generation": ""} == self._meta | {"generation": ""} else ""
                 raise IndexDamaged(f"{self.file}: it belongs to {here}, not to {wanted}{kept}")
             self._rows(_MARKS)
+            self._rows(_OWN_DUES)
             self._slots = dict(self._rows("SELECT partition, slot FROM slots"))
 
     def _keep(self) -> str:
@@ -324,8 +338,10 @@ def _apply(
         rows = rows_of.not_standing(database, _gather(placed))
     else:
         rows_of.carve(database, gathered(LogPosition(slot, offset) for (slot, offset), _ in placed), now_ms)
+        gone = [(slot << SHIFT | offset,) for (slot, offset), _ in placed]
+        if database.execute("SELECT 1 FROM own_dues LIMIT 1").fetchall():
+            database.executemany("DELETE FROM own_dues WHERE place = ?", gone)
         if kind == END:
-            gone = [(slot << SHIFT | offset,) for (slot, offset), _ in placed]
             database.executemany("DELETE FROM messages WHERE place = ?", gone)
             return
         # Take the row from the move itself, because compaction may have deleted the task's earlier records.
@@ -337,6 +353,10 @@ def _apply(
             (slot << SHIFT | offset, new.id, _id_hash(new.id), _crc(new), new.message)
             for (slot, offset), new in placed
         ],
+    )
+    database.executemany(
+        "INSERT OR IGNORE INTO own_dues VALUES (?, ?)",
+        [(slot << SHIFT | at, new.own_due_ms) for (slot, at), new in placed if new.own_due_ms is not None],
     )
 
 
@@ -381,6 +401,16 @@ def _crc(change: DelayChange) -> int:
 def _checksum(task_id: TaskId, way: int, message: bytes) -> int:
     head = b"%d %b" % (way, task_id if isinstance(task_id, bytes) else b"%d" % task_id)
     return int(google_crc32c.extend(google_crc32c.value(head), message))
+
+
+def _as_submitted(item: Fetched | Undecodable, own_ms: int | None) -> Fetched | Undecodable:
+    """Gives tasks their own due time back, in place of the time for which they wait."""
+    if not isinstance(item, Fetched):
+        return item
+    due_ms = usual_due_ms(item.batch, item.batch.due_ms) if own_ms is None else own_ms
+    if due_ms == item.batch.due_ms:
+        return item
+    return msgspec.structs.replace(item, batch=msgspec.structs.replace(item.batch, due_ms=due_ms))
 
 
 class IndexReads(IndexFile):
@@ -455,17 +485,19 @@ class IndexReads(IndexFile):
     def _messages(self, row: Delayed) -> Iterator[tuple[Delayed, Fetched | Undecodable]]:
         start = (self._slot(row.partition) or 0) << SHIFT | row.offset
         rows = self._rows(
-            "SELECT place, id, crc, message FROM messages WHERE place >= ? AND place < ?",
+            "SELECT place, id, crc, message, due_ms FROM messages LEFT JOIN own_dues USING (place)"
+            " WHERE place >= ? AND place < ?",
             (start, start + row.count),
         )
         if len(rows) != row.count:
             raise IndexDamaged(f"{self.file}: {len(rows)} messages stand where {row.count} tasks wait")
-        for _, task_id, crc, message in rows:
+        for _, task_id, crc, message, own_ms in rows:
             # Check the types: one changed bit can turn a blob into a text, or an integer into a fraction.
             sound = isinstance(message, bytes) and isinstance(task_id, int | bytes)
+            sound = sound and isinstance(own_ms, int | None)
             if not sound or _checksum(task_id, WAYS.index(row.then), message) != crc:
                 raise IndexDamaged(f"{self.file}: task {task_id!r}: its checksum is not {crc!r}")
-        records = [StoredRecord(place & OFFSETS, message) for place, _, _, message in rows]
+        records = [StoredRecord(place & OFFSETS, message) for place, _, _, message, _ in rows]
         for item in items(row.partition, "", 0, records, ring=self._ring):
             assert not isinstance(item, Gap)  # there are no gaps, because the places are consecutive
             if isinstance(item, Fetched) and item.batch.due_ms != row.due_ms:
@@ -473,7 +505,8 @@ class IndexReads(IndexFile):
                     f"{self.file}: partition {row.partition}, offset {item.base}: it waits for "
                     f"{row.due_ms}, its message says {item.batch.due_ms}"
                 )
-            yield msgspec.structs.replace(row, offset=item.base, count=item.end - item.base), item
+            part = msgspec.structs.replace(row, offset=item.base, count=item.end - item.base)
+            yield part, _as_submitted(item, rows[item.base - row.offset][-1])
 
     def find(self, task_id: TaskId) -> list[Delayed]:
         places = self._rows(

@@ -86,7 +86,6 @@ class KafkaDelays(FollowedReads):
             raise UnknownAppend(f"stored, but not indexed: {error}") from error
 
     def _waiting(self, kind: str, row: Delayed, batch: TaskBatch) -> Records:
-        batch = msgspec.structs.replace(batch, due_ms=row.due_ms)
         sources, by = self._topic.partitions, self._follower.name
         place = row.partition, row.offset, row.due_ms, row.then
         return waiting(self._topic.name, sources, kind, *place, batch, by, self._follower.ring)
