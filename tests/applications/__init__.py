@@ -5,6 +5,7 @@
     witness.py  what this module calls to write down each run and effect, outside of the system
     stage.py    runs many applications at once on one cluster; people.py plays all who use that cluster
     facts.py    what was seen; model.py says what is wrong with it, and imports nothing of the product
+    values.py   the model's part for order, unique and debounce
     audit.py    what is true of each task at a quiet point; extras.py adds tasks in rare states
     shown.py    compares that with all counts.py and lists.py, through each of the windows.py
 

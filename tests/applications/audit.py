@@ -34,6 +34,8 @@ class Audited:
     is_forgettable: bool = False
     """Whether the only record of its end may have been lost with a node."""
     is_queue_paused: bool = False
+    is_merged: bool = False
+    """Then it is cancelled, and its own page shows the state of the task into which it was merged."""
 
     @property
     def shown_as(self) -> str:
@@ -50,10 +52,12 @@ def audit(
     paused: set[str],
     exists: Callable[[str], bool],
     open_ids: Callable[[str], Mapping[str, str]],
+    is_merged: Callable[[str], bool],
 ) -> Iterator[Audited]:
     """An owner that is in doubt, or was killed in the middle of its submits, may or may not have stored a task.
     Only then the cluster is asked: ``exists`` about an id, and ``open_ids`` for a handler's tasks that have not
-    run, with their states, because the owner may have died before it wrote their ids down."""
+    run, with their states, because the owner may have died before it wrote their ids down. Nor does the plan
+    say which tasks were merged: these are shown only if they were cancelled."""
     for app, verdict in zip(apps, verdicts, strict=True):
         waits, sure = {wait.id: wait for wait in verdict.waits}, set(verdict.ids)
         states: dict[str, list[str]] = {}
@@ -79,6 +83,11 @@ def audit(
                     waits_for = "queue"
                 states[job.name].append(state)
                 runs = [run for run in facts.tasks[job.name, n].runs if run.id == task_id]
+                if job.rule and job.rule.merges and not runs and is_merged(task_id):
+                    if state in ("dead", "cancelled"):
+                        head = task_id, "cancelled", queue, f"drawn.{job.name}"
+                        yield Audited(*head, is_merged=True)
+                    continue
                 is_forgettable = any(_is_near_kill(run, facts) for run in runs)
                 is_plain = job.worker != "pulled" and not (facts.kills or facts.dead or facts.has_lapses)
                 # After a commit with checks.sql, the task is executed whatever the handler raises.

@@ -166,6 +166,9 @@ class Cluster(NodeProcesses):
             return False
         return True
 
+    def is_merged(self, task_id: str) -> bool:
+        return self.request("GET", f"/v1/tasks/{task_id}")["merged_into"] is not None
+
     def unstarted(self, handler: str) -> dict[str, str]:
         """Returns the state of each task of this handler that waits, is delayed, or is cancelled."""
         found: dict[str, str] = {}

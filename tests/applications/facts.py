@@ -46,6 +46,8 @@ class Task:
     """When each run took effect, by its token."""
     acts: list[dict[str, Any]] = field(default_factory=list)
     """What people did with it: lines with ``act``, ``answer``, and the time at which they ``asked``."""
+    asked: float = 0
+    """A time before its first submit. Only tasks with a rule have one."""
 
 
 class Facts:
@@ -79,6 +81,8 @@ class Facts:
         task = self.tasks[job, line["n"]]
         if what == "submit":
             self.ids[job][line["by"]] = line["ids"]
+        elif what == "asks":
+            task.asked = task.asked or line["at"]
         elif what == "wish":
             self.is_cut |= line["fault"] == "cut"
         elif what == "act":

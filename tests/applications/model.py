@@ -8,6 +8,8 @@ in the order of the submits. For each task it decides, from what became of the t
 3. which runs and effects it may have had (``_judge_runs``),
 4. how it must end, or for what it may wait (``_judge_end``).
 
+values.py judges what holds between the tasks of one value.
+
 It forgives a second run or a lost effect only if ``on_doubt`` allows that and the run *was in doubt*: it said so,
 or its process died while it ran or just afterwards.
 """
@@ -16,9 +18,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from tests.applications import values
 from tests.applications.facts import ENDED, Facts, Run, Task
 from tests.applications.plan import DAY_S, Application, Job, Step
 
@@ -37,7 +40,7 @@ class Wait:
     job: str
     n: int
     id: str
-    reason: str  # time, limit, tasks; or "nothing": it should have ended
+    reason: str  # time, limit, tasks, value; or "nothing": it should have ended
     before: tuple[str, ...] = ()  # the ids of the tasks for which it waits
 
 
@@ -95,13 +98,20 @@ class _Model:
             self.verdict.wrong.append(f"the program failed: {facts.finished[app.seed]}")
             return
         self._judge_steps(app.steps, None, facts.began[app.seed])
+        self.verdict.wrong += values.wrong(app, facts, self.has_losses)
+        self.verdict.waits = [self._behind_value(wait) for wait in self.verdict.waits]
         for job in app.jobs():
-            self._judge_limits(job.name, [job], job.concurrency, job.rate)
-        in_queue = [job for job in app.jobs() if job.queue]
+            for value in {job.value(n) for n in range(job.count)}:
+                self._judge_limits(job.name, self._tasks(job, value), job.concurrency, job.rate)
+        ordered = [job for job in app.jobs() if job.rule and job.rule.kind == "ordered"]
+        for value in {job.value(n) for job in ordered for n in range(job.count)}:
+            line = [task for job in ordered for task in self._tasks(job, value)]
+            self._judge_limits("the order", line, 0, ordered[0].rate)
+        in_queue = [task for job in app.jobs() if job.queue for task in self._tasks(job)]
         self._judge_limits(f"queue {app.queue}", in_queue, app.queue_concurrency, app.queue_rate)
 
-    def _tasks(self, job: Job) -> list[Task]:
-        return [self.facts.tasks[job.name, n] for n in range(job.count)]
+    def _tasks(self, job: Job, value: int | None = None) -> list[Task]:
+        return [self.facts.tasks[job.name, n] for n in range(job.count) if value in (None, job.value(n))]
 
     def _is_in_doubt(self, run: Run) -> bool:
         if run.how in ("doubted", "crashed", "stopped", "was cut"):
@@ -305,7 +315,9 @@ class _Model:
         is_cancelled = task.stays_cancelled(("done", "stopping"), ("done", "unknown"))
         if task.state == "executed":
             may_be_lost = any(map(self._is_in_doubt, runs)) or self.has_losses
-            if not effects and not (job.on_doubt == "skip" and may_be_lost):
+            if not runs and any(other.state == "executed" for other in self._leads(task)):
+                pass
+            elif not effects and not (job.on_doubt == "skip" and may_be_lost):
                 yield "counts as executed, but has no effect"
             elif not effects and (
                 task.did("cancel", "stopping") or any(run.how == "stopped" for run in runs)
@@ -317,6 +329,8 @@ class _Model:
                 yield f"took effect, but is {task.state}"
             if task.state == "dead" and task.did("close", "done"):
                 yield "was closed, and is still a dead letter"
+            elif not runs and any(other.state in ("dead", "cancelled") for other in self._leads(task)):
+                pass
             elif task.state == "dead" or task.did("close", "done"):
                 yield from self._judge_death(task)
             elif not (
@@ -336,7 +350,7 @@ class _Model:
                 reason = "tasks"
             elif job.rate and job.rate[1] == DAY_S and not (failed and job.if_fails == "cancel"):
                 # The one start of the day may have been granted to a node that died.
-                has_started = any(each.runs for each in self._tasks(job))
+                has_started = any(each.runs for each in self._tasks(job, job.value(task.n)))
                 reason = "limit" if (has_started or self.has_losses) and task.state == "waiting" else reason
             ids = tuple(other.id for other in (awaited if reason == "tasks" else before))
             self.verdict.waits.append(Wait(job.name, task.n, task.id, reason, ids))
@@ -360,12 +374,35 @@ class _Model:
         if len(own) <= task.job.retries and not (has_failed and self.has_losses):
             yield f"is a dead letter after {len(own)} attempts of its own, with retries={task.job.retries}"
 
+    # --- values -------------------------------------------------------------------------------------------------
+
+    def _leads(self, task: _Known) -> list[_Known]:
+        """Returns the tasks into which this one may have been merged."""
+        job = task.job
+        others = self.known[job.name] if job.rule and job.rule.merges else []
+        return [
+            other
+            for other in others
+            if other.seen.runs or (other.state == "dead" and self.has_losses)
+            if job.value(other.n) == job.value(task.n)
+        ]
+
+    def _behind_value(self, wait: Wait) -> Wait:
+        """An ordered task may wait behind a dead letter."""
+        jobs = {job.name: job for job in self.app.jobs() if job.rule and job.rule.kind == "ordered"}
+        if wait.job not in jobs or wait.reason != "nothing":
+            return wait
+        value = jobs[wait.job].value(wait.n)
+        line = [task for name, job in jobs.items() for task in self.known[name] if job.value(task.n) == value]
+        dead = tuple(task.id for task in line if task.state == "dead" and task.job.rule.if_dead == "wait")
+        return replace(wait, reason="value", before=dead) if dead else wait
+
     # --- limits -------------------------------------------------------------------------------------------------
 
     def _judge_limits(
-        self, name: str, jobs: list[Job], concurrency: int, rate: tuple[int, int] | None
+        self, name: str, tasks: list[Task], concurrency: int, rate: tuple[int, int] | None
     ) -> None:
-        runs = [run for job in jobs for task in self._tasks(job) for run in task.runs]
+        runs = [run for task in tasks for run in task.runs]
         at_once = max(
             (sum(other.began <= run.began < other.last for other in runs) for run in runs), default=0
         )

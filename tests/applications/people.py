@@ -181,14 +181,29 @@ def rule_on_held(cluster: Cluster, witness: Witness, facts: Facts, look: Callabl
             cluster.request("POST", "/v1/suspects/rule", body)
 
 
+def close_holders(cluster: Cluster, witness: Witness, facts: Facts, ids: set[str]) -> None:
+    """Closes dead letters that hold back their values."""
+    for (job, n), task in list(facts.tasks.items()):
+        for task_id in ids & {run.id for run in task.runs}:
+            asked, answer = (
+                time.time(),
+                _answer(cluster, f"/v1/tasks/{task_id}/close", {"reason": "it holds others"}),
+            )
+            witness.write("act", job, n, act="close", answer=answer, asked=asked, by="attention")
+
+
+def _answer(cluster: Cluster, path: str, body: object) -> str:
+    try:
+        cluster.request("POST", path, body)
+    except Refused:
+        return "refused"
+    except NoAnswer:
+        return "unknown"
+    return "done"
+
+
 def cancel_stuck(cluster: Cluster, witness: Witness, waits: list[Wait]) -> None:
     """Does what ``attention`` advises for tasks that will never start."""
     for wait in waits:
-        asked, answer = time.time(), "done"
-        try:
-            cluster.request("POST", f"/v1/tasks/{wait.id}/cancel", {})
-        except Refused:
-            answer = "refused"
-        except NoAnswer:
-            answer = "unknown"
+        asked, answer = time.time(), _answer(cluster, f"/v1/tasks/{wait.id}/cancel", {})
         witness.write("act", wait.job, wait.n, act="cancel", answer=answer, asked=asked, by="attention")

@@ -15,8 +15,11 @@ T = TypeVar("T")
 
 JOBS_MAX = 6
 DAY_S = 86_400
+HARMLESS = "", "raise", "always raise", "give up", "doubt"  # the mishaps that end no process
+KINDS = ["limits", "ordered", "waiting", "unfinished", "debounce"]
 FORGETS_S = 20  # how long the ledger remembers in a world that forgets
 POISON_CRASHES = 3
+DEBOUNCE_S, DEBOUNCE_S_MAX = 0.5, 1.5
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,21 @@ WORLDS = {
 }
 
 
+@dataclass(frozen=True)
+class Rule:
+    """What holds for each value of a job's tasks. With a rule, so do the job's ``concurrency`` and ``rate``."""
+
+    kind: str  # limits, ordered, waiting, unfinished (the two kinds of unique), debounce
+    per: str = "value"  # or a "field" of it, a "tuple", or "all" arguments
+    values: int = 1
+    if_dead: str = "wait"
+    gap_s: float = 0  # between two submits
+
+    @property
+    def merges(self) -> bool:
+        return self.kind in ("waiting", "unfinished", "debounce")
+
+
 @dataclass
 class Job:
     name: str
@@ -57,6 +75,7 @@ class Job:
     retries: int = 5
     expires_s: float = 0
     keeps_result: bool = False
+    rule: Rule | None = None  # all ordered jobs of an application share one order
     # What it does.
     sleep_s: float = 0
     mishap: str = ""  # of its first run: see MISHAPS in source.py
@@ -79,6 +98,9 @@ class Job:
     with_children: bool = False  # it waits for the whole flows of these jobs
     if_fails: str = "wait"
     act: str = ""  # what the program does afterwards: see ACTS in source.py
+
+    def value(self, n: int) -> int:
+        return 0 if self.rule is None else n if self.rule.per == "all" else n % self.rule.values
 
 
 @dataclass
@@ -166,6 +188,7 @@ class _Drawing:
         if any(job.mishap == "poison" for job in app.jobs()):
             neighbours = Job(f"z{app.seed}", concurrency=6, sleep_s=0.7, count=24, one_by_one=True)
             app.steps.append(Step("plain", [neighbours]))
+        _add_rules(app)
         return app
 
     def step(self, owner: Job | None, earlier: list[Job], depth: int) -> Step:
@@ -301,3 +324,38 @@ class _Drawing:
         job.act = self.one_of(acts)
         if not job.act and acts.get("retry") and job.name[-1] in "02468":  # names end with the seed
             job.act = "close"
+
+
+def _add_rules(app: Application) -> None:
+    """Gives rules to the jobs of some applications. It has numbers of its own, so it changes nothing else."""
+    random = Random(f"rules {app.world.name} {app.seed}")
+    kinds = random.choice([[]] * 5 + [["ordered"], ["ordered"], ["limits"], KINDS, KINDS, KINDS[2:]])
+    queue, per = random.choice([job.queue for job in app.jobs()]), random.choice(("value", "field", "tuple"))
+    rate = random.choice((None, None, None, (3, 1)))
+    for job in app.jobs() if kinds else ():
+        if job.name[0] in "yz" or random.random() < 0.25:
+            continue
+        kind = random.choice(kinds)
+        if (
+            job.count == 1
+            and not (job.steps or job.act or job.mishap not in HARMLESS)
+            and random.random() < 0.7
+        ):
+            job.count = random.randint(3, 6)
+        if kind == "ordered":
+            job.queue, job.rate, job.concurrency = queue, rate, 0  # handlers of one order must agree in these
+            job.rule = Rule(kind, per, random.randint(1, 2), random.choice(("wait", "wait", "run")))
+            continue
+        if kind == "limits" and not (job.concurrency or job.rate):
+            job.concurrency, job.rate = random.choice(((1, None), (2, None), (0, (2, 1)), (1, (2, 1))))
+        if kind == "debounce":  # other values are refused
+            job.concurrency = min(job.concurrency, 1)
+            job.expires_s *= job.expires_s > DEBOUNCE_S_MAX
+        pers = ["value", "value", "field", "tuple", *["all"] * (kind != "limits")]
+        gap_s = random.choice((0, 0.03, 0.4)) if job.count <= 6 else 0
+        job.rule = Rule(kind, random.choice(pers), random.randint(1, 2), gap_s=gap_s)
+    if any(job.rule and job.rule.kind == "ordered" for job in app.jobs()):
+        last = Job(
+            f"x{app.seed}", on_doubt="check", queue=queue, rate=rate, count=4, rule=Rule("ordered", per, 2)
+        )
+        app.steps.append(Step("plain", [last]))

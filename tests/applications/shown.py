@@ -99,7 +99,7 @@ def _of_single_tasks(cluster: Cluster, tasks: Sequence[Audited]) -> Iterator[str
         (each.state, each.waits_for, each.handler.startswith("drawn.extra")): each for each in tasks
     }.values():
         shown = cluster.request("GET", f"/v1/tasks/{task.id}")
-        if shown["state"] != task.state:
+        if shown["state"] != task.state and not task.is_merged:
             yield f"{task} is shown as {shown['state']}"
         if task.handler == "drawn.extra_rated" and task.state == "waiting":
             limits = [(limit["scope"], limit["full"]) for limit in shown["limits"]]

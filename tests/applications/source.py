@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from tests.applications import extras
-from tests.applications.plan import POISON_CRASHES, Application, Job, Step, World
+from tests.applications.plan import DEBOUNCE_S, DEBOUNCE_S_MAX, POISON_CRASHES, Application, Job, Step, World
 
 PULLED_TTR_S = 25
 HEAD = """\
@@ -58,6 +58,12 @@ ACTS = {
     "postpone": ["user.reschedule({}, delay=86400)"],
 }
 WORKERS = {"cpu": ['kind="cpu"'], "isolated": ["isolate=True"], "pulled": ['kind="pulled"']}
+PERS = {
+    "value": ('"value"', "value: int"),
+    "field": ('"order.customer"', "order: dict[str, int]"),
+    "tuple": ('("value", "region")', 'value: int, region: str = "eu"'),
+    "all": ("", "value: int"),
+}
 
 
 def module_text(apps: Iterable[Application], world: World, url: str) -> str:
@@ -107,13 +113,33 @@ def _handler(job: Job) -> Iterator[str]:
         ("keep_result=True", job.keeps_result),
     ):
         options += [option] if is_set else []
-    yield f"@app.task({', '.join(options)})"
-    yield f"{'async ' * is_async}def {job.name}(n: int, by: str) -> str:"
+    parameters = "n: int, by: str" + (f", {PERS[job.rule.per][1]}" if job.rule else "")
+    yield f"@app.task({', '.join(options + _rule(job))})"
+    yield f"{'async ' * is_async}def {job.name}({parameters}) -> str:"
     yield f'    with outside.run("{job.name}", n, by) as run:'
     yield from _indented(_indented(_body(job)))
     if job.on_doubt == "check" and job.worker != "pulled":
-        yield from ("", "", f"@{job.name}.check", f"def {job.name}_check(n: int, by: str):")
+        yield from ("", "", f"@{job.name}.check", f"def {job.name}_check({parameters}):")
         yield f'    return outside.look_for_effect("{job.name}", n)'
+
+
+def _rule(job: Job) -> list[str]:
+    if (rule := job.rule) is None:
+        return []
+    options = {
+        "limits": [],
+        "ordered": [f'ordered="o{job.name[1:]}"', *['if_dead="run"'] * (rule.if_dead == "run")],
+        "debounce": [f"debounce={DEBOUNCE_S}", f"debounce_max={DEBOUNCE_S_MAX}"],
+    }.get(rule.kind, [f'unique="{rule.kind}"'])
+    return [f"per={PERS[rule.per][0]}"] * (rule.per != "all") + options
+
+
+def _arguments(job: Job, n: str, by: str, is_async: bool) -> str:
+    if (rule := job.rule) is None:
+        return f"{n}, {by}"
+    gap = f", gap_s={rule.gap_s}" if rule.gap_s and job.one_by_one and not is_async else ""
+    value = f'outside.asks("{job.name}", {n}{gap}) % {rule.values}'
+    return f"{n}, {by}, " + (f'{{"customer": {value}, "n": {n}}}' if rule.per == "field" else value)
 
 
 def _body(job: Job) -> Iterator[str]:
@@ -205,7 +231,8 @@ def _submit(job: Job, way: str, by: str, has_options: bool = True, is_async: boo
             options += [f'if_fails="{job.if_fails}"'] * (job.if_fails != "wait")
     task = "await " * is_async + job.name + (f".options({', '.join(options)})" if options else "")
     ending = "_async" * is_async
+    arguments = _arguments(job, "0" if job.count == 1 else "n", by, is_async)
     if not job.one_by_one:
-        return f"{task}.submit_many{ending}([(n, {by}) for n in range({job.count})])"
+        return f"{task}.submit_many{ending}([({arguments}) for n in range({job.count})])"
     call = f"{task}.submit_in(tx, " if way == "outbox" else f"{task}.submit{ending}("
-    return f"[{call}0, {by})]" if job.count == 1 else f"[{call}n, {by}) for n in range({job.count})]"
+    return f"[{call}{arguments})]" if job.count == 1 else f"[{call}{arguments}) for n in range({job.count})]"

@@ -28,7 +28,7 @@ from tests.applications.cluster import NODES_USER, Cluster, NoAnswer, RemoteClus
 from tests.applications.extras import HANDLERS, Extras
 from tests.applications.facts import ENDED, Facts
 from tests.applications.model import Verdict, Wait, judge
-from tests.applications.people import Over, User, cancel_stuck, pull, rule_on_held
+from tests.applications.people import Over, User, cancel_stuck, close_holders, pull, rule_on_held
 from tests.applications.plan import FORGETS_S, Application, World, draw
 from tests.applications.shown import COMPLAINTS_MAX, wrongly_shown
 from tests.applications.source import PULLED_TTR_S, module_text, text_of
@@ -315,7 +315,7 @@ class _Stage:
         paused = {app.queue for app in self.apps if app.pauses_queue and not self.goes_on.is_set()}
         with self.lock:
             verdicts = [judge(app, self.facts) for app in self.apps]
-            asks = self.cluster.has_task, self.cluster.unstarted
+            asks = self.cluster.has_task, self.cluster.unstarted, self.cluster.is_merged
             tasks = [*audit(self.apps, verdicts, self.facts, paused, *asks), *extras]
         handlers = HANDLERS | {f"{MODULE}.{job.name}" for app in self.apps for job in app.jobs()}
         # While tasks may still move, the first difference ends the comparison, which is then done again.
@@ -347,6 +347,10 @@ class _Stage:
         if self.world.forgets and quiet_s > QUIET_S and self.history_at < self.news_at:
             self.history_at = self.news_at  # on a slow machine, the ledger may forget an end before we see it
             self._note({wait.id: end for wait in waits if (end := self.cluster.end_in_history(wait.id))})
+            return None
+        holders = {each for wait in waits if wait.reason == "value" for each in wait.before} & shown
+        if holders and quiet_s > QUIET_S:  # the programs have retried or closed those that they meant to
+            close_holders(self.cluster, self.witness, self.facts, holders)
             return None
         excused = self._behind_forgotten(waits)
         listed = shown_by_attention(self.cluster, in_details=True) if excused else set()

@@ -43,7 +43,7 @@ def unseen(cluster: Cluster, waits: list[Wait], shown: set[str]) -> list[str]:
         complaint = ""
         if wait.reason == "nothing":
             complaint = "has not ended"
-        elif wait.reason == "tasks":
+        elif wait.reason in ("tasks", "value"):
             if not explained.intersection([wait.id, *wait.before]):
                 complaint = "will never start, and `attention` does not show it"
         elif wait.id in shown:

@@ -85,6 +85,12 @@ class Witness:
         self.write("submit", job, 0, by=by, ids=[handle.id for handle in found])
         return found
 
+    def asks(self, job: str, n: int, gap_s: float = 0) -> int:
+        """Notes that a task is about to be submitted, and returns ``n``."""
+        time.sleep(gap_s * bool(n))
+        self.write("asks", job, n)
+        return n
+
     def run(self, job: str, n: int, by: str) -> Run:
         return Run(self, job, n, by)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.applications import facts as facts_module
-from tests.applications import model, plan
+from tests.applications import model, plan, values
 from tests.applications.facts import Facts
 from tests.applications.model import Verdict, Wait, judge
 from tests.applications.plan import DAY_S, WORLDS, Application, Job, Step, draw
@@ -160,7 +160,7 @@ def test_each_task_that_has_not_ended_has_its_reason() -> None:
 
 
 def test_the_model_imports_nothing_of_the_product() -> None:
-    for module in (model, facts_module, plan):
+    for module in (model, facts_module, plan, values):
         nodes = ast.walk(ast.parse(Path(str(module.__file__)).read_text()))
         assert "oncekeeper" not in "".join(
             ast.unparse(each) for each in nodes if isinstance(each, ast.Import | ast.ImportFrom)
