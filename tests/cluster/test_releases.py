@@ -148,6 +148,25 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: 
         shop.count_effects()
 
 
+def test_an_order_that_comes_with_the_upgrade_holds_from_the_first_task_on_new_nodes(shop: Shop) -> None:
+    shop.start(LAST)
+    shop.change_to(TODAY)
+    (shop.project / "with-order").touch()
+    shop.start_program("new")  # old nodes know no order, and run its tasks as before
+    shop.says("cluster", "upgrade")
+    shop.start_program("newest")
+    eventually("tasks with an order wait", lambda: "newest-5-book-2" in shop.lines("newest"))
+    shop.finish()
+    shop.kill("n2")
+    shop.count_effects()
+
+    submitted, effects = (
+        [line for line in shop.lines(file) if line.startswith("newest-") and "-book-" in line]
+        for file in ("newest", "effects")
+    )
+    assert effects == submitted
+
+
 def test_the_last_release_takes_over_again_what_the_new_one_has_left(shop: Shop) -> None:
     shop.start(LAST)
     shop.change_to(TODAY)

@@ -291,7 +291,7 @@ class RealCluster(NodeProcesses):
         )
         wrong = checkers.violations(history, wanted)
         assert not wrong, self._report(wrong)
-        self._check_logs(troubled)
+        self.check_logs(troubled)
         return history
 
     def wait_committed(self) -> None:
@@ -314,7 +314,7 @@ class RealCluster(NodeProcesses):
     def open_log(self) -> TaskLog:
         return open_log(self.cluster.dir, cluster_id=self.cluster.cluster_id)
 
-    def _check_logs(self, troubled: tuple[str, ...]) -> None:
+    def check_logs(self, troubled: tuple[str, ...] = ()) -> None:
         for node in self.nodes:
             if node in troubled:
                 continue

@@ -20,6 +20,7 @@ HERE = Path(__file__).parent
 HAS_ALL = not (HERE / "first-release").exists()
 URGENT = {"priority": 5} if hasattr(oncekeeper, "TaskInfo") else {}  # nodes of every release must run these
 ENDLESS = {"ttr": "none"} if hasattr(App, "thread_stop") else {}  # new workers tell it to old nodes, too
+ORDERED = {"per": "account", "ordered": True} if (HERE / "with-order").exists() else {}
 engine = create_engine(f"sqlite:///{HERE / 'shop.db'}", connect_args={"timeout": 60})
 app = App("shop", **({"outbox": engine} if HAS_ALL else {}), **ENDLESS)
 
@@ -76,6 +77,16 @@ def follow(name: str) -> None:
     note("effects.txt", name if has_effect(f"{name}-before") else f"{name}-too-early")
 
 
+@app.task(on_doubt="check", **ORDERED)
+def book(name: str, account: str) -> None:
+    note("effects.txt", name)
+
+
+@book.check
+def was_booked(name: str, account: str) -> bool:
+    return has_effect(name)
+
+
 def submit_round(name: str) -> list[str]:
     """Returns the effects that the tasks must have."""
     plain.submit_many([(f"{name}-{number}",) for number in range(5)])
@@ -90,6 +101,9 @@ def submit_round(name: str) -> list[str]:
         task.options(**URGENT).submit(f"{name}-{task.name}")
     ends = [*map(str, range(5)), "keyed", "soon", "later", "shop.parent-child"]
     ends += [task.name for task in (compute, second_try, parent, limited)]
+    for number in range(3):
+        book.submit(f"{name}-book-{number}", name.partition("-")[0])
+        ends.append(f"book-{number}")
     if HAS_ALL:
         before = second_try.submit(f"{name}-chain-before")
         follow.options(after=before).submit(f"{name}-chain")

@@ -1,0 +1,103 @@
+"""An application with each kind of rule for values. Its handlers write their runs into a file of the test.
+
+A task's ``mishap``: its first attempt fails ("fail"); or, until the file ``open-VALUE`` exists, it gives up ("die")
+or waits ("wait"). ``changing`` takes its options from the file rule.json, so a restart brings new code."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from pathlib import Path
+
+from sqlalchemy import create_engine
+
+from oncekeeper import App, GiveUp, current_task
+
+HOME = Path(os.environ["ONCE_TEST_HOME"])
+RUNS = HOME / "runs.jsonl"
+RULE = HOME / "rule.json"
+AT_ONCE, STARTS, WINDOW_S = 2, 10, 2
+DEBOUNCE_S, DEBOUNCE_S_MAX = 1, 4
+
+engine = create_engine(f"sqlite:///{HOME / 'bank.db'}", connect_args={"timeout": 60})
+app = App("bank", cluster=os.environ.get("ONCE_TEST_CLUSTER"), outbox=engine, ttr=600, retry_delay=0.05)
+
+
+def note(what: str, name: str) -> None:
+    with RUNS.open("ab", buffering=0) as file:
+        file.write(json.dumps([what, name, time.time()]).encode() + b"\n")
+
+
+def work(value: str, name: str, mishap: str, seconds: float = 0.002) -> None:
+    note("start", name)
+    gate = HOME / f"open-{value}"
+    while mishap == "wait" and not gate.exists():
+        time.sleep(0.02)
+    time.sleep(seconds)
+    if mishap == "die" and not gate.exists():
+        note("fail", name)
+        raise GiveUp("as planned")
+    if mishap == "fail" and current_task().attempt == 1:
+        note("fail", name)
+        raise ValueError("as planned")
+    note("effect", name)
+
+
+def has_effect(value: str, name: str, mishap: str = "") -> bool:
+    return f'["effect", "{name}",'.encode() in RUNS.read_bytes()
+
+
+def checked(**options):
+    def declare(function):
+        task = app.task(on_doubt="check", retries=20, retry_delay_max=0.2, **options)(function)
+        task.check(has_effect)
+        return task
+
+    return declare
+
+
+@checked(per="value", ordered=True)
+def deposit(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap)
+
+
+@checked(per="value", ordered=True)
+async def withdraw(value: str, name: str, mishap: str = "") -> None:
+    await asyncio.to_thread(work, value, name, mishap)
+
+
+@checked(per="value", ordered="letters", if_dead="run")
+def notify(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap)
+
+
+@checked(per="value", concurrency=AT_ONCE)
+def export(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap, 0.01)
+
+
+@checked(per="value", rate=f"{STARTS}/{WINDOW_S}s")
+def call(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap)
+
+
+@checked(per="value", unique="waiting")
+def refresh(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap, 0.3)
+
+
+@checked(per="value", unique="unfinished")
+def rebuild(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap, 0.3)
+
+
+@checked(per="value", debounce=DEBOUNCE_S, debounce_max=DEBOUNCE_S_MAX)
+def index(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap)
+
+
+@checked(**(json.loads(RULE.read_text()) if RULE.exists() else {}))
+def changing(value: str, name: str, mishap: str = "") -> None:
+    work(value, name, mishap, 0.01)
