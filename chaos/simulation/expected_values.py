@@ -60,7 +60,7 @@ class ValueTask:
         return bool(batch.per) and not (batch.due_ms or batch.after or self.has_left_line)
 
     def precedes(self, other: ValueTask) -> bool:
-        if not (self.is_plain and other.batch.per):
+        if not (self.is_plain and other.batch.per) or other.has_left_line:
             return False
         return (
             self.position < other.position if self.batch is other.batch else self.acknowledged < other.called

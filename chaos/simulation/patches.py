@@ -9,6 +9,8 @@ import random
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
+
 import oncekeeper.dedup.key_generation
 import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
@@ -143,6 +145,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     if options.has_values(seed):
         draw = random.Random(f"bounds {seed}")
         bounds["values"] = _value_settings(draw)
+        if options.long_lives:  # as in reality, a line leaves memory long before the ledger forgets a cancel
+            bounds["values"] = msgspec.structs.replace(bounds["values"], idle_ms=5)
         places.append((value_table, "UNCLAIMED_MAX", draw.choice((2, value_table.UNCLAIMED_MAX))))
         places.append((value_shelf, "BITS", draw.choice((2, 1024))))
     places.append(

@@ -16,12 +16,15 @@ any node takes work or gives out an id:
    claimed in a session that ends at once. The record's horizon, reach and time tell which cannot have started.
    Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody testifies
    that the task never started.
-4. Tasks that were parked in the lost time are dead letters again, or wait for a person again.
+4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
+   hold back their values again.
 5. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
    Suspects have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
 6. Suspects whose tasks the log does not have wait for a person.
+7. Other tasks that the log does not have are cancelled if they have a place for their value. They would hold back
+   that value for ever, or later submits would be merged into them.
 
 All steps can be repeated after a crash. One node does them, and the others wait.
 
@@ -41,7 +44,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -62,6 +65,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.ports import RestoreNotePart
+from oncekeeper.node.recovery.parked_places import admissions_of
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
     LEAP_MIN,
@@ -75,7 +79,9 @@ from oncekeeper.node.session.generation import (
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Answered,
+    Cancel,
     Claim,
+    Close,
     Command,
     Hold,
     Join,
@@ -93,6 +99,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.limits import ANY_REVISION
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.raft.messages import VERSION
 
 _log = logging.getLogger("oncekeeper.node")
@@ -110,6 +117,7 @@ PAGE_BYTES = 64 << 20
 PAGE = 1000
 WAIT_S = 0.1
 BY: Final = "restore"
+NOT_IN_LOG: Final = "the task log does not have this task any more"
 ENDED: Final = frozenset((Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED))
 
 
@@ -232,13 +240,14 @@ class Recovery:
         passed = [each for number, end in committed.items() for each in await self._passed(number, end, lost)]
         # Read the ends of the partitions last, because tasks move there from the stores.
         await self._doubt_delayed(tuple(committed), lost)
-        await self._restore_parked()
+        await self._restore_parked(min(committed, default=0))
         for partition, offset in committed.items():
             await self._doubt_partition(partition, offset, lost)
         await self._doubt(self._among((begun for _, begun in passed), is_found=True))
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         ended += await self._end_finished()
         missing = await self._hold_missing()
+        await self._cancel_missing_with_places(tuple(committed), lost)
         _log.critical(
             "this cluster was recovered. New ids begin far above those of before. %d tasks are in doubt, because "
             "they may have run without its ledger's knowledge. The ledger has learnt that %d tasks have ended. "
@@ -311,6 +320,14 @@ class Recovery:
     async def _doubt_stored(
         self, partitions: Sequence[int], after: Delayed | None, until_ms: int, lost: _LostTime
     ) -> None:
+        async for items in self._stored(partitions, after, until_ms):
+            await self._doubt_begun(((item, lost.reached(item)) for item in items), lost)
+
+    async def _stored(
+        self, partitions: Sequence[int], after: Delayed | None, until_ms: int
+    ) -> AsyncIterator[list[Fetched]]:
+        """Yields the stored tasks page by page, and notes them as found."""
+
         def page(log: TaskLog, after: Delayed | None) -> tuple[list[Delayed], list[Fetched]]:
             store = delays_of(log)
             if store is None:
@@ -323,7 +340,7 @@ class Recovery:
             if not rows:
                 return
             self._find(item.batch.ids for item in items)
-            await self._doubt_begun(((item, lost.reached(item)) for item in items), lost)
+            yield items
             after = rows[-1]
 
     async def _doubt_begun(self, found: Iterable[tuple[Fetched, Ids]], lost: _LostTime) -> None:
@@ -349,7 +366,7 @@ class Recovery:
         has_counted = known.since_ms + LEASE_MS <= self.ledger.now_ms
         return known.why == "retry" and has_counted and known.due_ms >= lost.retries_ms
 
-    async def _restore_parked(self) -> None:
+    async def _restore_parked(self, partition: int) -> None:
         """Makes the ledger know the parked tasks. It may have forgotten why they were parked, or that they were."""
         for kind in ("dead", "suspect"):
             after = 0
@@ -358,6 +375,8 @@ class Recovery:
                 tasks = [task for _, task in rows]
                 self._find([ids_of(task.id for task in tasks)])
                 await self._restore_page(tasks)
+                for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
+                    await self.proposer.propose((admit,))
 
     async def _restore_page(self, tasks: Sequence[ParkedTask]) -> None:
         dead, held = [], []
@@ -457,9 +476,19 @@ class Recovery:
             after = list(runs[-1].ids)[-1]
             lost = [run.ids for run in runs if not run.suspect.held_by]
             for ids in _merged(self._among(lost, is_found=False)):
-                await self._hold(ids, "the task log does not have this task any more")
+                await self._hold(ids, NOT_IN_LOG)
                 count += len(ids)
         return count
+
+    async def _cancel_missing_with_places(self, partitions: Sequence[int], lost: _LostTime) -> None:
+        def missing() -> list[Ids]:
+            return list(_merged(self._among([ids_of(self.ledger.values.places)], is_found=False)))
+
+        if missing():  # they may be among the stored tasks that were not due
+            async for _ in self._stored(partitions, Delayed(lost.due_ms, 0, 0), WHEN_RESUMED_MS):
+                pass
+        for ids in missing():
+            await self.proposer.propose((Cancel(ids, BY), Close(ids, BY, NOT_IN_LOG)))
 
     # --- the ledger ---------------------------------------------------------------------------------------------
 

@@ -179,6 +179,14 @@ class ValueTable:
         self._count_as_claimed(place)
         self.freed.append(place.key)
 
+    def put_before_newer(self, place: ValuePlace) -> None:
+        """Lets the tasks that stand behind this one in its partition also follow it among the places."""
+        holders = self._values[place.key].places
+        for other in list(holders.values()):
+            if other.partition == place.partition and other.offset > place.offset:
+                holders[other.id] = holders.pop(other.id)
+                self.places[other.id] = self.places.pop(other.id)  # a snapshot has them in this order
+
     def _count_as_claimed(self, place: ValuePlace) -> None:
         if not place.was_claimed:
             place.was_claimed, where = True, (place.partition, place.handler)

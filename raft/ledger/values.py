@@ -4,7 +4,7 @@
 
 **Order.** The ledger does not know the order. All tasks of a value stand in one partition, and each owner of that
 partition asks for them in the order of the log. An ordered task keeps its place until it has ended, so the next one
-cannot overtake it. A recovery from a backup puts whole lines in doubt, so a suspect may ask for a place, too.
+cannot overtake it. After a recovery from a backup, suspects and dead letters may lack their places, and ask, too.
 
 **No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
 being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
-from oncekeeper.dedup.claims import MergedTask, Waiting
+from oncekeeper.dedup.claims import Dead, MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
@@ -37,7 +37,7 @@ def admit(state: LedgerState, command: Admit) -> Answered:
         if outcome is Outcome.NEW:
             for number, task_id in enumerate(part, at):
                 put(spans, 1, _admit_one(state, command, task_id, number))
-        elif outcome is Outcome.SUSPECT and command.rule.keeps_order:
+        elif _holds_back(command.rule, outcome):
             for number, task_id in enumerate(part, at):
                 if _admit_one(state, command, task_id, number) is Outcome.LIMITED:
                     put(spans, 1, Outcome.LIMITED)
@@ -47,6 +47,13 @@ def admit(state: LedgerState, command: Admit) -> Answered:
             put(spans, count, outcome, fence, detail)
         at += count
     return Answered(tuple(spans))
+
+
+def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
+    """Whether a task that cannot be claimed now needs a place, so that the later ones wait for it."""
+    if outcome is Outcome.DEAD:
+        return bool(rule.ordered) and rule.if_dead == "wait"
+    return outcome is Outcome.SUSPECT and rule.keeps_order
 
 
 def _check(state: LedgerState, command: Admit) -> None:
@@ -82,14 +89,17 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if task_id in values.places:
         return Outcome.SETTLED
     key = command.keys[at * KEY_BYTES : (at + 1) * KEY_BYTES]
-    if values.leads and isinstance(state.states.get(task_id), MergedTask):
+    value = state.states.get(task_id)
+    if isinstance(value, MergedTask):
         return Outcome.MERGED  # by an earlier id of this command
-    if not values.free(key, rule):
+    # A parked task stands in no line, so nobody would ask for it again.
+    is_parked = isinstance(value, Dead) or (isinstance(value, Suspect) and bool(value.held_by))
+    if not (is_parked or values.free(key, rule)):
         return Outcome.LIMITED
     place = ValuePlace(
         task_id, key, command.handler, rule, command.partition, command.offsets[at], state.now_ms
     )
-    place.was_claimed = isinstance(state.states.get(task_id), Suspect)  # it does not wait for a worker
+    place.was_claimed = isinstance(value, Suspect | Dead)  # it does not wait for a worker
     if rule.debounce_ms:
         place.first_ms = place.last_ms = command.times_ms[at]
     if rule.merges and _is_untouched(state, task_id):
@@ -98,6 +108,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
         elif state.states.runs < state.settings.entries_max // 2:  # the other half is for claims
             return _merge(state, place, other)
     values.add(place)
+    if rule.debounce_ms and place.was_claimed:
+        values.put_before_newer(place)  # a node asks for keyed tasks and for others in separate commands
     return Outcome.SETTLED
 
 

@@ -354,9 +354,9 @@ def compare(ledger: Ledger, model: NaiveLedger) -> None:
 
 
 def compare_values(ledger: Ledger, model: NaiveValues) -> None:
-    assert {each: (place.key, place.is_open) for each, place in ledger.values.places.items()} == {
-        each: (place.key, place.is_open) for each, place in model.places.items()
-    }
+    assert [(each, place.key, place.is_open) for each, place in ledger.values.places.items()] == [
+        (each, place.key, place.is_open) for each, place in model.places.items()
+    ]
     for each, place in model.places.items():
         if times_ms := place.times_ms:
             due_ms = min(max(times_ms) + place.rule.debounce_ms, min(times_ms) + place.rule.debounce_max_ms)

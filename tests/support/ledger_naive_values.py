@@ -84,12 +84,13 @@ class NaiveValues(NaiveLedger):
         rule, key, one = command.rule, command.keys[16 * at : 16 * at + 16], self.ids.get(each)
         stands = self.stands(each)
         is_in_doubt = stands[0] is Outcome.SUSPECT and bool(rule.ordered or rule.debounce_ms)
-        if stands[0] is not Outcome.NEW and not is_in_doubt:
+        is_dead = stands[0] is Outcome.DEAD and self.keeps_place(rule, self.ids[each])
+        if stands[0] is not Outcome.NEW and not (is_in_doubt or is_dead):
             return stands
-        has_place = stands if is_in_doubt else (Outcome.SETTLED, 0, 0)
+        has_place = (Outcome.SETTLED, 0, 0) if stands[0] is Outcome.NEW else stands
         if each in self.places:
             return has_place
-        if not self.has_room(key, rule):
+        if not (is_dead or (one and one.held_by) or self.has_room(key, rule)):
             return Outcome.LIMITED, 0, 0
         new = Place(key, rule, command.partition, command.offsets[at], [*command.times_ms[at : at + 1]], one)
         new.is_open = rule.merges and (one is None or one.how == "held")
@@ -102,6 +103,9 @@ class NaiveValues(NaiveLedger):
             new.times_ms += self.places.pop(lead).times_ms
             self.merge(lead, each)
         self.places[each] = new
+        for other, old in list(self.places.items()) if is_in_doubt and rule.debounce_ms else ():
+            if (old.key, old.partition) == (key, new.partition) and old.offset > new.offset:
+                self.places[other] = self.places.pop(other)
         return has_place
 
     def is_newer(self, new: Place, old: Place) -> bool:

@@ -1,0 +1,29 @@
+"""Gives parked tasks their places (raft/ledger/values.py) again, if a recovered ledger lacks them (pure).
+
+Otherwise an ordered task that died after the backup was made would no longer hold back its account.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.port import ParkedTask
+from oncekeeper.message.envelope import decode_task
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.raft.ledger.commands import Admit
+
+
+def admissions_of(tasks: Iterable[ParkedTask], partition: int) -> Iterator[Admit]:
+    """Yields a request for each task whose message has an order. A parked task stands in no partition; the owner
+    of ``partition`` reports that it holds back its value."""
+    for task in tasks:
+        try:
+            batch = decode_task(task.message)
+        except InvalidTask:
+            continue  # it was parked because of that, and has no value
+        if (rule := parse_rule(batch.per)) is not None and rule.keeps_order:
+            (key,) = value_keys(rule, batch.handler, batch.bodies)
+            times_ms = (batch.submitted_ms,) if rule.debounce_ms else ()
+            yield Admit(batch.ids, batch.handler, rule, key, partition, (0,), times_ms)
