@@ -17,10 +17,11 @@ import msgspec
 
 from oncekeeper.chaos.invariants.task_life import LifeStage
 from oncekeeper.chaos.simulation.expected_values import ValueTask
+from oncekeeper.chaos.simulation.users.attention import Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.users.postponer import Postponer
 from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE
-from oncekeeper.dedup.ids import Ids, TaskId, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
@@ -159,7 +160,8 @@ class Customers:
             await self.clients.resume(queue)
 
     async def guard(self) -> None:
-        world, expected = self.world, self.expected
+        """If ``attention`` does not show a dead letter that holds back its value, the run ends with open tasks."""
+        world, expected, attention = self.world, self.expected, Attention(self.clients, stall_ms=0)
         while True:
             await asyncio.sleep(LOOK_S)
             waiting = [expected.tasks[each] for each in world.open_tasks() if each in expected.tasks]
@@ -172,7 +174,9 @@ class Customers:
             if all(
                 each.line in held_back or each in limited or ids & {*each.batch.after} for each in waiting
             ):
-                for task in letters:
+                stalls = await attention.look() if letters else []
+                shown = {stall.task for stall in stalls if stall.cause == "dead_first"}
+                for task in (each for each in letters if id_text(each.id) in shown):
                     world.judge.reached.add("a dead letter holds back its value")
                     await self._retry_or_close(task.id)
                 for task in limited:
