@@ -135,7 +135,8 @@ def told(stall: Stall) -> Advice:
     """Returns the title of a stall, and sentences that say which tasks they are and what helps."""
     title, remedy = CAUSES.get(stall.cause) or Advice(f"Tasks are stuck ({stall.cause})", "")
     of = f" of {', '.join(stall.handlers[:4])}{' …' * (len(stall.handlers) > 4)}" if stall.handlers else ""
-    count = f"At least {stall.tasks:,} task{'s' * (stall.tasks != 1)}{of}." if stall.tasks else ""
+    what = "value" if stall.cause in OF_VALUES else "task"
+    count = f"At least {stall.tasks:,} {what}{'s' * (stall.tasks != 1)}{of}." if stall.tasks else ""
     remedy = remedy.replace(" ID", f" {stall.task}") if stall.cause in OF_VALUES else remedy
     detail = stall.detail.rstrip(".") + "." if stall.detail else ""
     return Advice(title, " ".join(filter(None, (count, detail, remedy))))

@@ -14,16 +14,29 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from oncekeeper.log.delay_port import RUN, Deferral, when_executed, when_resumed
+from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.delay_port import RUN, Deferral, when_admitted, when_executed, when_resumed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import encode_task
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import PartitionStatus, PeerAnswer, PeerUnreachable
 from oncekeeper.node.history.model import Attempt, Ending, TaskFilter
 from oncekeeper.node.history.store import HistoryStore
-from oncekeeper.node.operations import backlog, census, queues
+from oncekeeper.node.operations import backlog, census, queues, search_waiting
 from oncekeeper.node.peers import PeerClient
-from oncekeeper.raft.ledger.commands import Join, Joined, PutLimit, RaiseVersion, Result, Rule, Verdict
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    Claim,
+    Join,
+    Joined,
+    PutLimit,
+    RaiseVersion,
+    Result,
+    Rule,
+    Verdict,
+)
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.worker.causes import cause_of_text
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one
 
@@ -322,3 +335,31 @@ def test_a_dead_letter_that_was_stored_without_a_time_gets_its_time_and_its_caus
     page = records.search(TaskFilter(since_ms=NOW_MS, cause=hour.cause.id), 10)
     records.close()
     assert (hour.gave_up, page.attempts) == (1, (ended(2, 6, Ending.DEAD, error),))
+
+
+# --- lines of values ----------------------------------------------------------------------------------------
+
+
+async def test_tasks_in_the_lines_of_values_wait_and_only_those_with_a_place_are_looked_for_among_the_running(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rule = ValueRule("order_id", ordered="order_id")
+    node.apply(*(RaiseVersion(version, ()) for version in range(2, VALUES_SINCE + 1)))
+    session = node.join()
+    await call.post("/v1/tasks", {"tasks": [TASK | {"body": {"order_id": at % 3}} for at in range(9)]})
+    for number in range(1, 10):
+        (place,) = node.log.find(number)
+        (key,) = value_keys(rule, "shop.charge", place.batch.bodies)
+        store(node, number, when_admitted(key))
+        node.apply(Admit(one(number), "shop.charge", rule, key, place.partition, (place.offset,)))
+        node.apply(Claim(session, one(number), needs_place=True))
+    node.log.commit(node.log.ends())
+    monkeypatch.setattr(search_waiting, "ROWS_LOOKED_AT", 2)
+    assert sorted(await listed(call, "state=running")) == ["1", "2", "3"]
+    assert sorted(await listed(call, "state=waiting")) == list("456789")
+    assert (await listed(call, "state=blocked"), await listed(call, "state=delayed")) == ([], [])
+    monkeypatch.setattr(backlog, "COUNTED_MAX", 0)
+    status = (await call.get("/v1/status")).body
+    assert (status["estimated"], status["tasks"]["delayed"], status["dependent"]) == (True, 0, 0)
+    assert (await call.get("/v1/backlog")).body["waiting"] == 6
+    assert (await call.get("/v1/queues")).body["queues"][0]["oldest_ms_ago"] is not None

@@ -206,7 +206,7 @@ function Handlers() {
           <tr key={one.name}>
             <td>
               <a href={`#/${search(write({ handler: one.name }))}`}>{one.name}</a>
-              {one.rule && <div class="soft">{one.rule}</div>}
+              {one.rule && <div class="soft rule">{one.rule}</div>}
             </td>
             <td class="soft">{one.queue}</td>
             <td data-name="if in doubt:">{DOUBT[one.on_doubt]}</td>
