@@ -41,7 +41,7 @@ def act(text: str) -> str:
     return text
 
 
-@app.task(per="account", ordered=True, on_doubt="hold")
+@app.task(per="account", ordered=True, on_doubt="hold", ttr="5m")
 def book(account: str, text: str) -> str:
     return act(text)
 
@@ -209,9 +209,10 @@ def test_people_see_a_task_in_doubt_that_holds_back_an_account(shop: Shop) -> No
 def test_a_task_that_is_first_for_very_long_is_named_only_if_others_wait_behind_it(shop: Shop) -> None:
     alone, first = shop.tasks.book.submit("cem", "wait-alone"), shop.tasks.book.submit("dan", "wait-first")
     shop.tasks.book.submit("dan", "next")
-    eventually("attention names the task", lambda: shop.needs("long_first"), 80)
+    eventually("attention names the task", lambda: shop.needs("long_first"), 65)
     (need,) = shop.needs("long_first")
     assert (need["count"], need["search"]) == (1, first.id)
+    assert [stall["cause"] for stall in shop.ask("status")["stuck"]] == ["long_first"]
     running = shop.ask("task", "list", "--state", "running")["tasks"]
     assert {row["id"] for row in running} == {alone.id, first.id}
     assert next(row for row in shop.ask("queue", "list")["queues"] if row["queue"] == "default")[
