@@ -48,6 +48,7 @@ from oncekeeper.node.operations.why import limit_in_the_way
 from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.text.words import span_text
 from oncekeeper.worker.messages import ttr_text
@@ -238,6 +239,8 @@ class StallWatch:
             cause = "program"
         tasks, first = sum(each.count for each in pieces), id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""
+        if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:
+            detail = "Rules for values need a finished upgrade: `oncekeeper cluster upgrade --finish`"
         if state in _NEEDS_A_WORKER and (lack := self._lacks_worker(batch.queue, batch.handler)):
             cause, detail = "no_check" if state is SliceState.IN_DOUBT else "no_worker", lack
         stall = Stall(cause, tasks, (batch.handler,), (batch.queue,), first, detail)

@@ -20,6 +20,7 @@ from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.delays import RELOAD_MS
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.partitions import Partitions
+from oncekeeper.node.coordinator.value_lines import ValueLines
 from oncekeeper.node.operations import blocked
 from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.operations.stalls import StallWatch
@@ -28,6 +29,7 @@ from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
 from oncekeeper.submits.owned_records import mark_of
 from tests.support.coordinated import RescheduleCaller, World, handler
@@ -39,10 +41,13 @@ NEVER_SUBMITTED = Ids((), (b"k" * 16,))
 class Watched(RescheduleCaller):
     """One node whose workers get tasks, and end none unless they are told to."""
 
-    def __init__(self) -> None:
-        super().__init__(World(1, {name: handler(name) for name in ("pay", "send")}))
+    def __init__(self, per: str = "", version: int = 2) -> None:
+        super().__init__(
+            World(1, {name: msgspec.structs.replace(handler(name), per=per) for name in ("pay", "send")})
+        )
         self.node, self.ledger = self.world.start("n1"), self.world.ledger
-        self.world.raise_version()
+        for _ in range(version - 1):
+            self.world.raise_version()
         self.outbox: OutboxLook | None = None
         self.at_work: Callable[[], AtWork] = lambda: AtWork(
             frozenset(work.handler for work, _ in self.node.works)
@@ -89,6 +94,22 @@ def test_a_backlog_behind_tasks_that_run_or_behind_a_limit_is_not_stuck(
         one.world.submit(name, 40_000)  # more than a node keeps in memory
     assert one.after() == []
     assert one.node.works
+
+
+def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_free_place_is(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    one = Watched(per="n ordered=n")
+    one.world.submit("pay", 3)
+    assert one.after(STALL_MS + 1000) == [("step", 3)]
+    assert "oncekeeper cluster upgrade --finish" in one.watch.stalls[0].detail
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    one.world.submit("pay", 3)
+    assert (one.after(STALL_MS + 1000), len(one.node.works)) == ([], 1)
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    monkeypatch.setattr(ValueLines, "_goes_on", lambda *_: True)  # no line gets its turn
+    one.world.submit("pay", 3)
+    assert one.after(STALL_MS + 1000) == [("step", 3)]
 
 
 def test_tasks_that_wait_for_a_time_a_pause_or_a_known_task_are_not_stuck(one: Watched) -> None:
