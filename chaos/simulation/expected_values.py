@@ -43,6 +43,8 @@ class ValueTask:
     scopes: tuple[str, ...]
     called: int
     position: int  # in its batch
+    earliest_ms: int  # with ``latest_ms``: what a node may take as the time of the submit
+    latest_ms: float = math.inf
     acknowledged: float = math.inf
     starts: list[int] = field(default_factory=list)
     effective_start: int = 0  # of the last attempt that took effect
@@ -68,8 +70,16 @@ class ValueTask:
 
 
 class ExpectedValues:
-    def __init__(self, judge: Judge, limits: ExpectedLimits, latest_ms: Callable[[], int]) -> None:
-        """``latest_ms`` returns the latest time that any node's clock has shown."""
+    def __init__(
+        self,
+        judge: Judge,
+        limits: ExpectedLimits,
+        latest_ms: Callable[[], int],
+        slowest_ms: Callable[[], int],
+    ) -> None:
+        """``latest_ms`` returns the latest time that any node's clock has shown. ``slowest_ms`` returns what the
+        slowest one shows now, or 0 if clocks have jumped. Then the times of debounced tasks are not checked."""
+        self._slowest_ms = slowest_ms
         self._judge = judge
         self._limits = limits
         self._latest_ms = latest_ms
@@ -89,21 +99,26 @@ class ExpectedValues:
     # --- clients ------------------------------------------------------------------------------------------------
 
     def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> None:
-        called = next(self._moments)
+        called, earliest_ms = next(self._moments), min(batch.submitted_ms, self._slowest_ms())
         for position, (task_id, value) in enumerate(zip(batch.ids, values, strict=True)):
             line, rated = f"{rule.ordered or batch.handler} {value}", f"value {value} of {batch.handler}"
             self._limits.add(line, concurrency=1 if rule.ordered or rule.debounce_ms else rule.concurrency)
             self._limits.add(rated, starts=rule.starts, window_ms=rule.window_ms)
             task = self.tasks[task_id] = ValueTask(
-                task_id, batch, rule, line, (line, rated), called, position
+                task_id, batch, rule, line, (line, rated), called, position, earliest_ms
             )
             self._lines[line].append(task)
             self._judge.note("client", "VALUE", task_id, f"{line}{'' if batch.per else ', without a mark'}")
 
-    def acknowledged(self, batch: TaskBatch) -> None:
+    def acknowledged(self, batch: TaskBatch, now_ms: int) -> None:
         now = next(self._moments)
         for task_id in batch.ids:
-            self.tasks[task_id].acknowledged = now
+            self.tasks[task_id].acknowledged, self.tasks[task_id].latest_ms = now, now_ms
+
+    def repeating(self, batch: TaskBatch) -> None:
+        """The client stores these tasks once more."""
+        for task_id in batch.ids:
+            self.tasks[task_id].latest_ms = math.inf
 
     def restored(self, ran: Collection[TaskId]) -> None:
         """The cluster was restored from a backup. That puts all waiting tasks in doubt. ``ran``: the tasks that
@@ -124,10 +139,10 @@ class ExpectedValues:
             self._check_order(task, others)
         if task.rule.unique == "unfinished":
             self._check_is_alone(task, others)
-        if task.rule.debounce_ms and not task.stands_alone:
+        if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():
             self._check_burst_is_over(task, line)
         for other in others if task.rule.debounce_ms else ():
-            if _is_older(task, other) and task.batch.per and other.batch.per:
+            if task.batch.per and other.batch.per and self._is_older(task, other):
                 self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
         self._limits.enter(task.scopes, *(each.id for each in others[-3:]), task_id)
         task.starts.append(next(self._moments))
@@ -161,8 +176,8 @@ class ExpectedValues:
     def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:
         rule = task.rule
         burst = [each for each in line if each is task or self.state(each) is LifeStage.MERGED]
-        first_ms = min(each.batch.submitted_ms for each in burst)
-        due_ms = min(task.batch.submitted_ms + rule.debounce_ms, first_ms + rule.debounce_max_ms)
+        first_ms = min(each.earliest_ms for each in burst)
+        due_ms = min(task.earliest_ms + rule.debounce_ms, first_ms + rule.debounce_max_ms)
         if (early_ms := due_ms - self._latest_ms()) > 0:
             self._violated(MERGES, task, f"starts {early_ms} ms before its debounce is over")
 
@@ -191,9 +206,17 @@ class ExpectedValues:
                 self._violated(MERGES, task, "is executed, and all runs had ended before its submit")
         elif not (later := [each for each in runs if each.effective_start > task.called]):
             self._violated(MERGES, task, "is executed, and no run has begun after its submit", *runs[-1:])
-        elif rule.debounce_ms and all(_is_older(each, task) for each in later):
+        elif rule.debounce_ms and all(self._is_older(each, task) for each in later):
             self._violated(MERGES, task, "is executed by {}, whose arguments are older", later[-1])
         self._judge.reached.add(f"merged: {rule.unique or 'debounce'}")
+
+    def _is_older(self, task: ValueTask, other: ValueTask) -> bool:
+        """Whether ``task`` surely has older arguments. Without marks, only the times of the submits tell that."""
+        if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
+            return False
+        if task.batch.per and other.batch.per:
+            return task.precedes(other)
+        return task.latest_ms < other.earliest_ms and bool(self._slowest_ms())
 
     def check_places(self, node: str, holders: Iterable[TaskId]) -> None:
         """Checks after the run that the ledger keeps nothing for a value whose tasks have all ended (13)."""
@@ -206,12 +229,3 @@ class ExpectedValues:
         ids = [each.id for each in others]
         what = f"{id_text(task.id)} ({task.line}) {text.format(*map(id_text, ids))}"
         self._judge.violated(invariant, what, task.id, *ids)
-
-
-def _is_older(task: ValueTask, other: ValueTask) -> bool:
-    """Whether ``task`` surely has older arguments. Without marks, only the times of the submits can tell that."""
-    if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
-        return False
-    if task.batch.per and other.batch.per:
-        return task.precedes(other)
-    return task.acknowledged < other.called and task.batch.submitted_ms < other.batch.submitted_ms

@@ -238,7 +238,7 @@ class World:
         if options.has_values(seed):
             self.handlers = with_values(self.handlers, seed)
         self.limits = ExpectedLimits(self.judge, self.handlers)
-        self.values = ExpectedValues(self.judge, self.limits, self.latest_ms)
+        self.values = ExpectedValues(self.judge, self.limits, self.latest_ms, self._slowest_ms)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None
         """Calls the handlers, in runs in which handlers submit tasks (chaos/simulation/owners.py)."""
         self._watchers: dict[str, list[Callable[..., None]]] = {}
@@ -303,6 +303,9 @@ class World:
         """Returns the latest time that any node's clock has shown. One node may find that a task is due, and then
         give its partition to another."""
         return max(clock.wall_peak_ms() for clock in self.clocks.values())
+
+    def _slowest_ms(self) -> int:
+        return 0 if self.walls_jumped else min(clock.wall_ms() for clock in self.clocks.values())
 
     def started(self, node: str, work: Work, task_id: TaskId) -> None:
         self.judge.started(node, work, task_id, self.latest_ms())

@@ -108,10 +108,11 @@ _IN_COORDINATOR = (
         "a debounced task starts as soon as it has a place",
         edit(Intake, "_line_up_placed", "place.due_ms - wall_ms", "0"),
     ),
-    _plant(
+    Plant(
         "stored-lines-not-found",
         "the new owner of a partition does not look for lines in the store",
         edit(ValueLines, "found", "if shelf_of(number) not in owned.shelves:", "if False:"),
+        {"values": True, "fault": "cluster restored"},
     ),
 )
 PLANTS_IN_VALUES = (*_IN_LEDGER, *_IN_COORDINATOR)

@@ -100,7 +100,7 @@ class Customers:
         judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         if judge.history.submitted[next(iter(ids))].acknowledged:
-            self.expected.acknowledged(batch)
+            self.expected.acknowledged(batch, self.clients.loop.clock.wall_ms())
             self._stored.append(batch)
 
     async def _ids(self, queue: str, count: int) -> tuple[Ids, tuple[str, ...]]:
@@ -137,6 +137,7 @@ class Customers:
                 if choice < 0.3:
                     await clients.revive(task_id)
             elif choice < 0.6 and not self.world.options.long_lives:
+                self.expected.repeating(batch)
                 await clients.append(batch)  # a program that has lost the answer
             elif choice < 0.8 and batch.due_ms:
                 await self._postponer.reschedule(
