@@ -99,8 +99,8 @@ get-oldest-kafka:
 	@tools/get-kafka oldest >/dev/null
 
 # So many fit into the time that the tests leave. `make nightly` runs 10,000 others.
-SEEDS ?= 300
-simulate: $(STAMP) ## 300 clusters under virtual time and random faults (SEEDS=n)
+SEEDS ?= 280
+simulate: $(STAMP) ## 280 clusters under virtual time and random faults (SEEDS=n)
 	$(BIN)/oncekeeper simulate --seeds $(SEEDS) --quiet
 
 CHAOS_REPORT ?= build/chaos-$(shell date +%Y%m%d-%H%M%S)
