@@ -50,9 +50,9 @@ HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
 """How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals."""
-_STARTED = frozenset({"retry", "released", "testimony", "ruled"})
+_STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
-been executed."""
+been executed. A ruling shows no such claim: a recovery also puts dependents in doubt that could not start yet."""
 _NOT_WALKED = Before(0, None)  # no task has this id
 
 
@@ -146,14 +146,11 @@ class Dependents:
             return Before(None, None)
         found = self._look(piece)
         if flow_of(piece.batch) is not None:
-            return (
-                found  # after a restore, the shortcut below would start it before keyed children that are new
-            )
+            return found  # a flow may have grown since, by the retry of a failed task
         if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
             return found
         # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks
-        # before it had been executed. (This shortcut is only for keyed tasks, because after a restore a task may
-        # count as claimed although it never started.)
+        # before it had been executed.
         return Before(None, None) if self._has_started(piece) else found
 
     def _look(self, piece: TaskSlice) -> Before:

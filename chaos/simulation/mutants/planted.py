@@ -266,6 +266,12 @@ PLANTS = (
         {"dependents": True},
     ),
     Plant(
+        "ruled-has-started",
+        "a dependent that a recovery has put in doubt does not wait for keyed tasks",
+        edit(Dependents, "_has_started", "_STARTED", '(*_STARTED, "ruled")'),
+        {"dependents": True, "fault": "cluster restored"},
+    ),
+    Plant(
         "children-ignored",
         "a task that waits for a flow does not wait for what the parent submitted",
         edit(FlowWalk, "_take_in", "list(children.listed)", "[]"),

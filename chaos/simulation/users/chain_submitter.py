@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import msgspec
+
 from oncekeeper.chaos.simulation.users.attention import BLOCKED, Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.dedup.ids import Ids, id_text, united
@@ -27,6 +29,7 @@ class ChainSubmitter:
         # Its own random numbers, so that no other user draws the same ids.
         self.random = Random(f"chains {seed}")
         self._flow_random = Random(f"flows {seed}")
+        self._key_random = Random(f"keys of chains {seed}")
         self._submitted: list[Ids] = []
 
     async def work(self) -> None:
@@ -55,6 +58,14 @@ class ChainSubmitter:
         batch = TaskBatch(
             queue="default", handler=name, ids=ids, bodies=(b"{}",) * count, after=after, if_fails=if_fails
         )
+        if not after and self._key_random.random() < 0.4:
+            # The ledger knows nothing of a keyed task that is not due, just as of one that it has forgotten.
+            keys, now_ms = (self._key_random.randbytes(16),), self.clients.loop.clock.wall_ms()
+            due_ms = now_ms + self._key_random.randrange(500, 4000)
+            ids = Ids((), keys)
+            batch = msgspec.structs.replace(
+                batch, ids=ids, bodies=(b"{}",), submitted_ms=now_ms, due_ms=due_ms
+            )
         self.clients.world.judge.expected_dependents.submitted(batch)
         await self.clients.append(batch)
         self._submitted.append(ids)

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from oncekeeper.dedup.ids import Ids, united
+from oncekeeper.dedup.ids import Ids, ids_of, united
 from oncekeeper.node.coordinator import dependents
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.raft.ledger.commands import Cancel, Outcome, Revive
+from oncekeeper.raft.ledger.commands import Cancel, Claim, Join, Leave, Outcome, Revive, Rule, Verdict
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
 
@@ -126,6 +126,24 @@ def test_a_new_owner_finds_the_dependents_that_the_former_one_stored() -> None:
     world.log.append([batch])
     world.start("n2")
     settle_all(world)
+    assert world.effects == dict.fromkeys((*paid, *sent), 1)
+
+
+def test_a_dependent_that_a_recovery_has_put_in_doubt_still_waits_for_a_keyed_task() -> None:
+    world = WorldOfDependents(1, HANDLERS)
+    paid = ids_of([b"p" * 16])
+    AFTER.clear()
+    sent = submit(world, "send", 1, paid)
+    (joined,) = world.propose((Join("recovery", 1, 60_000, False, ""),))
+    world.propose(
+        (Claim(joined.session, sent), Leave(joined.session), Rule(sent, Verdict.NOT_EXECUTED, "eve"))
+    )
+    assert world.ledger.describe(next(iter(sent))).why == "ruled"
+    world.start("n1")
+    work(world)
+    assert not world.effects
+    world.submit_keys("pay", list(paid))
+    work(world)
     assert world.effects == dict.fromkeys((*paid, *sent), 1)
 
 
