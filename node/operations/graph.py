@@ -21,8 +21,7 @@ from oncekeeper.log.port import KeyedLog, ScannedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.coordinator.dependents import look_before
-from oncekeeper.node.operations.before import STATES
+from oncekeeper.node.operations.before import STATES, FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
 from oncekeeper.node.operations.id_sets import ByIds, IdSet
 from oncekeeper.node.operations.lookup import gather, message_of, recorded_attempts, state_of
@@ -97,6 +96,7 @@ class _Graph:
         self._is_cut = False
         self._gone: set[TaskId] = set()  # tasks of which it is unknown what comes before them
         self._silent: set[str] = set()
+        self._from_log: dict[tuple[Ids, str], FromLog] = {}
 
     def _learn(self, related: Related) -> None:
         self._own.add(related.ids, related)
@@ -221,15 +221,15 @@ class _Graph:
         due_ms = await self._node.with_log(partial(stored_due_ms, task_id=task_id))
         if not has_no_time(due_ms) and due_ms > wall_ms():
             return "delayed"
-        return "blocked" if self._is_blocked(own) else "paused" if ledger.paused(own.queue) else state
+        return "blocked" if await self._is_blocked(own) else "paused" if ledger.paused(own.queue) else state
 
-    def _is_blocked(self, own: Related | None) -> bool:
-        """Whether the task for which this one waits has failed."""
-        if own is None or not own.after:
-            return False
+    async def _is_blocked(self, own: Related) -> bool:
+        """Whether the task cannot start until a person acts."""
         head = TaskBatch(handler=own.handler, ids=own.ids, bodies=(), after=own.after, if_fails=own.if_fails)
-        awaited = look_before(self._node.ledger, head).awaited
-        return awaited is not None and state_of(self._node.ledger, awaited) in ("dead", "cancelled")
+        before = own.after, own.if_fails  # many boxes may wait for one large flow
+        if before not in self._from_log:
+            self._from_log[before] = await ask_log(self._node, [head])
+        return bool(blocked_by(self._node.ledger, head, self._from_log[before]))
 
     def gaps(self) -> Iterator[str]:
         if self._is_cut:

@@ -10,7 +10,9 @@ from oncekeeper.cli.task_graph import graph_lines
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.handle import program
+from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import with_flows
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.operations import graph, related_tasks
@@ -60,6 +62,22 @@ async def test_a_large_group_is_one_box_and_a_task_in_it_has_its_own(node: FakeN
         "part": {"executed": "2", "waiting": "12", "dead": "50"},
         "join": {"blocked": 1},
         "last": {"waiting": 1},  # as in lists: only the task right behind the failed one is blocked
+    }
+
+
+async def test_a_dependent_of_a_flow_is_blocked_by_a_failed_child(node: FakeNode, call: Caller) -> None:
+    put(node, "split", 1)
+    put(node, "part", 2, by="task 1 on host:1 -c")
+    node.log.keep_lists(lists_of([child_of(1, TaskBatch(handler="part", ids=one(2), bodies=()))]))
+    put(node, "join", 3, after=with_flows(one(1), one(1)))
+    put(node, "tidy", 4, after=with_flows(one(1), one(1)), if_fails="run")
+    session = node.join()
+    node.settle(session, one(1), Result.DONE)
+    node.settle(session, one(2), Result.DEAD)
+    assert {box["handlers"][0]: box["states"] for box in (await graph_of(call, 1))["boxes"][1:]} == {
+        "part": {"dead": 1},
+        "join": {"blocked": 1},
+        "tidy": {"waiting": 1},
     }
 
 
