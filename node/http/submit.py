@@ -97,6 +97,9 @@ class SubmitQuery(Query):
     is_new: Annotated[
         bool, Meta(description="take tasks of handlers that no remote worker has declared yet; they wait")
     ] = False
+    parent: Annotated[
+        str | None, Meta(description="the id of the running task that submits these; its flow includes them")
+    ] = None
 
 
 class Origin(NamedTuple):
@@ -105,6 +108,7 @@ class Origin(NamedTuple):
     who: str
     remote: str | None
     agent: str = ""
+    parent: str = ""  # as ``submitted_by`` names it
 
     def name(self) -> str:
         agent = cut(self.agent, 80)
@@ -128,7 +132,7 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     raw = await read_bytes(
         request, BODY_BYTES_MAX, lambda some: asyncio.to_thread(_check_count, request.content_type, some)
     )
-    origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""))
+    origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
     work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
     store = partial(request.app[ROUNDS].run, work) if len(raw) <= SMALL_BYTES else work
     try:
@@ -139,6 +143,15 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
         if request[QUEUES] and (error.status, error.field) == (409, "key"):
             raise ApiError(409, OTHER_TASK, "key") from error
         raise
+
+
+def _parent(node: NodeApi, query: SubmitQuery) -> str:
+    if query.parent is None:
+        return ""
+    try:
+        return f"task {id_text(parse_id(query.parent))} of cluster {node.identity.cluster_id}"
+    except ValueError as error:
+        raise ApiError(400, f"parent: {error}", "parent") from None
 
 
 def _single_unique(node: NodeApi, raw: bytes, content_type: str, origin: Origin) -> Message | None:
@@ -238,8 +251,9 @@ def read_messages(
             raise wrong_field(at, bulk, "then", f"must be one of {', '.join(THENS)}, not {ENQUEUED!r}")
         if message.attempt != 1:
             raise wrong_field(at, bulk, "attempt", f"must be 1 for a new task, not {message.attempt}")
-        if origin.who or not message.submitted_by:
-            parent = parent_text(message.submitted_by)  # a flow needs it (node/operations/submit.py)
+        if origin.who or origin.parent or not message.submitted_by:
+            # A flow needs the parent (node/operations/submit.py).
+            parent = origin.parent or parent_text(message.submitted_by)
             by = f"{parent} on {origin.name()}" if " of cluster " in parent else origin.name()
             message = msgspec.structs.replace(message, submitted_by=by)
         messages.append(message)

@@ -281,3 +281,14 @@ async def test_tasks_of_a_handler_that_has_only_addresses_are_listed_as_its_chil
     others = [TASK | {"submitted_by": by} for by in ("task 70 of cluster other on web1:1 shop", "task 70")]
     await call.post("/v1/tasks", {"tasks": [TASK | ours, TASK | ours | {"key": "known"}, *others]})
     assert {each for listed in children_of([70], node.log).listed for each in listed.ids} == {1, known}
+
+
+async def test_tasks_of_a_request_that_names_a_parent_are_its_children(node: FakeNode, call: Caller) -> None:
+    known = keyed_id("default", "known")
+    await call.post("/v1/tasks", TASK | {"key": "known"})
+    await call.post(
+        "/v1/tasks?parent=70", {"tasks": [TASK | {"submitted_by": "me"}, TASK | {"key": "known"}]}
+    )
+    assert {each for listed in children_of([70], node.log).listed for each in listed.ids} == {1, known}
+    wrong = await call.post("/v1/tasks?parent=seventy", TASK)
+    assert (wrong.status, wrong.body["field"]) == (400, "parent")
