@@ -30,8 +30,10 @@ from oncekeeper.chaos.simulation.workload import (
     with_values,
 )
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.addresses import Address, PeerAddress
 from oncekeeper.node.node import Node
 from oncekeeper.raft.consensus.base import Limits, Timings
@@ -350,8 +352,16 @@ class World:
             for item in self.log.read(number, before[number], 1 << 30, 1 << 30):
                 if isinstance(item, Fetched):
                     self.judge.timetables.appended(item.batch)
+                    self._note_fired(item.batch)
                     self.judge.placed(number, item.base, item.batch.ids)
         return appended
+
+    def _note_fired(self, batch: TaskBatch) -> None:
+        """The tasks of schedules obey the rules for values, too. They all have the value 0."""
+        if batch.submitted_by.startswith("schedule ") and next(iter(batch.ids)) not in self.values.tasks:
+            for info in self.handlers:
+                if info.name == batch.handler and (rule := parse_rule(info.per)):
+                    self.values.submitting(batch, rule, [0])
 
     def wake(self, partitions: frozenset[int]) -> None:
         """Tells all nodes that these partitions have new tasks. Some nodes do not get the message."""

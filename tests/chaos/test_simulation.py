@@ -85,6 +85,7 @@ COSTLY = {
     "never-loaded",
     "old-snapshot-for-ever",
     "resumed-and-not-found",
+    "ruled-has-started",
     "settled-tasks-take-room",
     "slow-line-takes-all-room",
     "stale-sweep",
@@ -132,6 +133,11 @@ RUNS = {
         RunOptions(overlaps=True),
         3,
         {f"firing skipped behind a task that is {state}" for state in ("new", "claimed")},
+    ),
+    "schedules skip overlaps of tasks that have rules for their values": (
+        RunOptions(overlaps=True, values=True),
+        1,
+        set(),
     ),
     "reschedule is cut short": (
         RunOptions(fault="reschedule is cut short"),

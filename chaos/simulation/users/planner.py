@@ -42,6 +42,7 @@ class Planner:
         self.random = world.random
         self.timetables = world.judge.timetables
         self._asked = 0
+        self._with_rules = [info.name for info in world.handlers if info.per]
 
     @property
     def quiet(self) -> bool:
@@ -103,6 +104,8 @@ class Planner:
         draw = self.random
         when, handler = f"every {draw.choice(self._intervals_ms)}ms", draw.choice(HANDLERS)
         body = b'{"n": %d}' % draw.randrange(9)
+        if self._with_rules and self.world.options.overlaps:
+            handler, body = draw.choice(self._with_rules), b'{"customer": 0, "payee": {"id": "0"}}'
         return c.Timetable(when, "", handler, "default", body, 0, draw.choice(CATCH_UPS))
 
     def _by(self) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from datetime import UTC, datetime
+from typing import Any
 
 import pytest
 
@@ -172,3 +174,67 @@ def test_times_are_left_out_while_the_last_task_waits_for_a_retry(cluster: InMem
     assert [task for _, task in seen] == [first, first, *later]
     assert later
     assert len(later) + cluster.skipped(sync) == 5
+
+
+def _apart(cluster: InMemoryCluster, fails: Collection[str] = (), **options: Any) -> Any:
+    """Returns a handler that fires each minute without overlap. It fails while ``fails`` has its argument."""
+    apart = App("apart", on_doubt="rerun")
+
+    @apart.task(schedule=every("1m"), overlap="skip", per="shop", **options)
+    def sync(shop: int = 1, by: str = "schedule") -> None:
+        if by in fails:
+            raise ConnectionError(by)
+        note(cluster, by)
+
+    cluster.use(apart)
+    return sync
+
+
+@pytest.mark.parametrize(
+    ("rule", "ran"),
+    [
+        ({"unique": "unfinished"}, ["hand"]),
+        ({"ordered": True}, ["hand", "schedule"]),
+        ({"debounce": "1s"}, ["hand", "schedule"]),
+    ],
+)
+def test_a_firing_that_waits_for_another_task_of_its_value_holds_the_next_ones_back(
+    cluster: InMemoryCluster, rule: dict[str, Any], ran: list[str]
+) -> None:
+    fails = {"hand"}
+    sync = _apart(cluster, fails, retries=1, retry_delay="1h", **rule)
+    sync.submit(by="hand")
+    cluster.advance("10m")
+    assert (seen, len(cluster.fired(sync)), cluster.skipped(sync)) == ([], 1, 9)
+    fails.clear()
+    cluster.advance("2h")
+    assert [by for by, _ in seen[: len(ran)]] == ran
+    assert cluster.status(cluster.fired(sync)[0]) == "executed"
+    assert len(seen) > 30
+
+
+def test_a_firing_that_a_newer_task_has_replaced_ends_with_that_one(cluster: InMemoryCluster) -> None:
+    sync = _apart(cluster, {"hand"}, debounce="150s", retries=0)
+    cluster.advance("90s")
+    sync.submit(by="hand")  # it dies at 240 s
+    cluster.advance("140s")
+    assert (len(cluster.fired(sync)), cluster.skipped(sync)) == (1, 2)
+    cluster.advance("250s")
+    assert [by for by, _ in seen] == ["schedule"]
+
+
+def test_firings_do_not_pile_up_behind_the_rate_of_their_value(cluster: InMemoryCluster) -> None:
+    sync = _apart(cluster, rate="1/h")
+    cluster.advance("30m")
+    assert (len(seen), len(cluster.fired(sync)), cluster.skipped(sync)) == (1, 2, 28)
+
+
+def test_one_firing_waits_behind_a_dead_letter_of_its_order(cluster: InMemoryCluster) -> None:
+    fails = {"schedule"}
+    sync = _apart(cluster, fails, ordered=True, retries=0)
+    cluster.advance("10m")
+    assert [cluster.status(each) for each in cluster.fired(sync)] == ["dead", "waiting"]
+    fails.clear()
+    cluster.retry(*cluster.dead_letters())
+    cluster.advance("90s")
+    assert [cluster.status(each) for each in cluster.fired(sync)] == ["executed"] * 3
