@@ -264,6 +264,7 @@ class Node:
             barrier=self._barrier,
             spawn=self._spawn,
             handlers=lambda: self.runners.handlers,
+            look_at_outbox=self.runners.sure_look_at_outbox,
         )
         self._news = MemberNews(
             parts.ask_peer,
@@ -619,6 +620,7 @@ class Node:
             case TasksMerged(ids, _, True):
                 self.jobs.delay_cleaner.replaced(ids)
             case MergeEnded(ids, _, handler):
+                self.jobs.merges.wake()
                 self.counts.merged[handler] += len(ids)
             case ScheduleChanged():
                 self.jobs.schedules.wake()

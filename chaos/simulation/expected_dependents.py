@@ -25,6 +25,7 @@ class ExpectedDependents:
         self._owners: dict[TaskId, tuple[TaskId, int]] = {}
         """For each task that a handler has submitted: the handler's task, and the fence of that attempt."""
         self._children: dict[TaskId, list[TaskId]] = {}
+        self._merged: set[TaskId] = set()
         self._returned: set[tuple[TaskId, int]] = set()
         self._exist: set[TaskId] = set()
         self._started: dict[TaskId, int] = {}
@@ -49,6 +50,11 @@ class ExpectedDependents:
 
     def stored(self, ids: Ids) -> None:
         self._exist.update(ids)
+
+    def ran_for(self, lead: TaskId, merged: TaskId) -> None:
+        """``lead`` was executed in the place of a merged task, whose flow now has its children."""
+        self._children[merged] = list(self._children.get(lead, ()))
+        self._merged.add(merged)
 
     def reached(self, what: str) -> None:
         self._reached.add(what)
@@ -93,6 +99,8 @@ class ExpectedDependents:
                 return f"{id_text(task_id)} starts, and {id_text(each)} before it is {state.value}"
         if children:
             self._reached.add("dependent of a flow starts")
+            if not self._merged.isdisjoint(parents_in(before)):
+                self._reached.add("dependent of a merged task's flow starts")
         if before:
             self._reached.add(f"dependent starts: {if_fails or 'wait'}")
         return ""

@@ -239,6 +239,8 @@ class Judge(RunRecord):
                 self.cancelled.discard(decision.id)
                 self.expected_starts.revived(decision.id)
                 self.expected_dependents.revived.add(decision.id)
+            if isinstance(decision, h.MergeEnded) and decision.is_executed:
+                self.expected_dependents.ran_for(decision.into, decision.id)
             if isinstance(decision, h.Claimed):
                 due = self.retry_due_ms.pop(decision.id, 0)
                 if life.state is LifeStage.WAITING and ledger.now_ms < due:

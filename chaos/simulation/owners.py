@@ -31,6 +31,9 @@ T = TypeVar("T")
 
 PARENTS = ("pay", "mail", "count", "bad")
 CHILDREN = ("pay", "mail", "count")
+MERGING = ("index", "refresh", "save")
+SLOW_CHILDREN = ("slow", "crunch")
+"""The children of handlers whose tasks are merged. Some outlast the ledger's memory of the merge."""
 
 
 class _Raised(Exception):
@@ -103,14 +106,17 @@ class Owners:
         expected = self._world.judge.expected_dependents
         # Only a handler with on_doubt="rerun" can run again after it has returned, so all its tasks submit.
         is_chosen = POLICY.get(work.handler) == "rerun" or crc32(id_text(task_id).encode()) % 3 == 0
-        if work.handler not in PARENTS or expected.is_owned(task_id) or not is_chosen:
+        merges = work.handler in MERGING
+        if not (merges or (work.handler in PARENTS and is_chosen)) or expected.is_owned(task_id):
             if effect is not None:
                 effect()
             return
 
         def function() -> None:
             count = self._random.choice((1, 2, 5))
-            ids = self._client.send(self._random.choice(CHILDREN), [b"{}"] * count)
+            ids = self._client.send(
+                self._random.choice(SLOW_CHILDREN if merges else CHILDREN), [b"{}"] * count
+            )
             expected.submits(task_id, work.fence, ids)
             if effect is None:
                 raise _Raised

@@ -6,6 +6,9 @@ All children of a task are listed by the time it ends, or are rows of the outbox
 in the ledger, then waits for the outbox, and then reads the lists. A task without a list has no children.
 "Executed" is final, so a walk forgets such a task and never reads its lists again. A walk that is lost begins anew.
 
+A merged task also has the children of its *lead*, which ran in its place. The ledger names the lead until the log
+does, so a walk asks the ledger first. The lead is no part of the flow: if it fails, so does the merged task.
+
 A failed task stays open, because a person may retry it. With ``if_fails="run"`` its lists are read, too: it may
 have submitted tasks at once before it failed.
 
@@ -104,6 +107,8 @@ class FlowWalk:
             else:
                 break
             self._executed += len(ended)
+            if leads := ledger.leads_of(wanted):
+                wanted = _union((wanted, ids_of(leads)))
             self._take_in((yield wanted), inner)
         self._open += reversed(unended)
         return self._state(ledger)

@@ -158,12 +158,9 @@ def _shared_out(children: Children, asked: dict[Flow, Ids]) -> Sequence[tuple[Fl
     for each in children.listed:
         lists.setdefault(each.parent, []).append(each)
     unlisted = set(children.unlisted)
-    return [
-        (
-            flow,
-            Children(
-                [each for one in ids for each in lists.get(one, ())], [*filter(unlisted.__contains__, ids)]
-            ),
-        )
-        for flow, ids in asked.items()
-    ]
+    shares = []
+    for flow, ids in asked.items():
+        parents = dict.fromkeys((*ids, *(children.leads[each] for each in ids if each in children.leads)))
+        listed = [each for parent in parents for each in lists.get(parent, ())]
+        shares.append((flow, Children(listed, [*filter(unlisted.__contains__, parents)])))
+    return shares

@@ -20,6 +20,7 @@ from oncekeeper.node.leader.delay_cleaner import DelayCleaner
 from oncekeeper.node.leader.log_cleaner import LogCleaner
 from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
+from oncekeeper.node.leader.merge_lister import MergeLister
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
@@ -32,6 +33,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica
+from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
 
 ADVANCE_MS = 500
@@ -57,6 +59,7 @@ class LeaderJobs:
         barrier: Callable[[], Awaitable[bool]],
         spawn: Callable[[Coroutine[Any, Any, Any]], None],
         handlers: Callable[[], Mapping[str, HandlerInfo]],
+        look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]],
     ) -> None:
         config, log, clock = parts.config, parts.log, parts.clock
         self._parts = parts
@@ -77,6 +80,7 @@ class LeaderJobs:
         self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
         self._log_cleaner = LogCleaner(log, config.log_keep_ms, clock, is_leader, has_log, notes)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
+        self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
         self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
         self.silent = SilentNodes(ledger, proposer, clock, is_leader)
         self.members = MemberKeeper(ledger, replica, config.node_id)
@@ -117,6 +121,7 @@ class LeaderJobs:
     def begin_to_lead(self) -> None:
         self._spawn(self._requeuer.all())
         self.schedules.wake()
+        self.merges.wake()
 
     def requeue(self, ids: Ids) -> None:
         """If this node leads, appends these tasks to the log again, as far as they are parked and may run."""

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -29,7 +29,7 @@ from attrs import define, field
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
 from oncekeeper.errors import InvalidTask, LogUnusable
-from oncekeeper.log.children import ChildLog, children_of, list_id, mark_ids
+from oncekeeper.log.children import ChildLog, children_of, link_ids, list_id, mark_ids
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
@@ -183,12 +183,15 @@ class MemoryRenewer:
         tasks = FlowTasks(parents_in(after))
         while ids := tasks.take():
             await self._renew_ends(ids)
-            await self._write(partial(self._renew_lists, ids))
-            tasks.add(each.ids for each in (await self._log.look(partial(children_of, ids))).listed)
+            children = await self._log.look(partial(children_of, ids))
+            await self._write(partial(self._renew_lists, [*ids], children.leads))
+            tasks.add(each.ids for each in children.listed)
 
-    def _renew_lists(self, ids: Ids, log: TaskLog) -> None:
+    def _renew_lists(self, tasks: list[TaskId], leads: Mapping[TaskId, TaskId], log: TaskLog) -> None:
         if isinstance(log, ChildLog):
-            if old := log.kept_lists(ids_of(map(list_id, ids)), self._wall_ms() - RESULTS_OLD_MS):
+            ids = dict.fromkeys((*tasks, *leads.values()))
+            records = ids_of((*map(list_id, ids), *link_ids(leads)))
+            if old := log.kept_lists(records, self._wall_ms() - RESULTS_OLD_MS):
                 log.keep_lists(old)
             if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
                 self._renew_results(ids_of(mark_ids(ids)), log)

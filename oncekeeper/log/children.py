@@ -8,17 +8,30 @@ first: a crash in between leaves a list with a task that does not exist, but nev
 
 A parent may have any number of lists, all under one id, and none replaces another. So workers need not read before
 they write, and attempts need not know of each other. A child whose key existed already is listed, too.
+
+A task that was merged (``unique``, ``debounce``) also has the children of its *lead*, which ran in its place.
+*Links* name the lead, and are stored like lists. Neighbouring ids share a link, because there may be very many.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol, cast, runtime_checkable
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id, parse_runs, run_texts, united
+from oncekeeper.dedup.ids import (
+    Ids,
+    TaskId,
+    id_text,
+    ids_of,
+    keyed_id,
+    parse_id,
+    parse_runs,
+    run_texts,
+    united,
+)
 from oncekeeper.log.port import RecordName, ResultLog, TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts, parse_after
@@ -27,6 +40,7 @@ LIST_FORMAT = 1
 LISTED_MARK = b'"listed '
 """How the text of a ReturnMark begins. The marks of releases that wrote no lists begin otherwise."""
 _PARTS_MAX = 2048  # runs and keys in one list, so that it fits into a record of Kafka
+_LINKED_IDS = 256  # so many range ids have their links under one id; a part of the stored format
 
 
 class ChildBatch(TaskBatch, frozen=True, kw_only=True):
@@ -63,6 +77,8 @@ class Children(NamedTuple):
     listed: Sequence[Listed] = ()
     unlisted: Sequence[TaskId] = ()
     """Parents that have submitted tasks, and whose lists are missing or cannot be read."""
+    leads: Mapping[TaskId, TaskId] = {}
+    """For the parents that were merged: their leads. The other fields include these leads."""
 
 
 class _List(msgspec.Struct, omit_defaults=True):
@@ -71,8 +87,14 @@ class _List(msgspec.Struct, omit_defaults=True):
     after: list[str] = []
 
 
+class _Links(msgspec.Struct):
+    version: int
+    merged: dict[str, list[str]]  # by their lead
+
+
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(_List).decode
+_decode_links = msgspec.json.Decoder(_Links).decode
 
 
 def child_of(parent: TaskId | None, batch: TaskBatch) -> TaskBatch:
@@ -83,6 +105,18 @@ def child_of(parent: TaskId | None, batch: TaskBatch) -> TaskBatch:
 
 def list_id(parent: TaskId) -> bytes:
     return keyed_id("+children", id_text(parent))  # no user's queue begins with "+"
+
+
+def link_id(merged: TaskId) -> bytes:
+    return keyed_id("+merged", id_text(_first_linked(merged)))
+
+
+def _first_linked(merged: TaskId) -> TaskId:
+    return merged if isinstance(merged, bytes) else merged - merged % _LINKED_IDS
+
+
+def link_ids(merged: Iterable[TaskId]) -> Ids:
+    return ids_of(map(link_id, dict.fromkeys(map(_first_linked, merged))))
 
 
 def list_name(each: TaskResult) -> str:
@@ -108,13 +142,48 @@ def _lists(parent: TaskId, after: Ids, batches: Sequence[TaskBatch]) -> Iterator
         yield TaskResult(list_id(parent), batches[0].handler, text)
 
 
+def links_of(leads: Mapping[TaskId, TaskId]) -> list[TaskResult]:
+    """Returns the links that a log must store for these merged tasks, which are given with their leads."""
+    linked: dict[TaskId, dict[TaskId, list[TaskId]]] = {}
+    for merged, lead in leads.items():
+        linked.setdefault(_first_linked(merged), {}).setdefault(lead, []).append(merged)
+    links = []
+    for first, by_lead in linked.items():
+        texts = {id_text(lead): run_texts(united(ids_of(ids))) for lead, ids in by_lead.items()}
+        links.append(TaskResult(link_id(first), "", _encode(_Links(LIST_FORMAT, texts))))
+    return links
+
+
 def children_of(parents: Iterable[TaskId], log: object) -> Children:
-    """Reads the lists of these tasks. Raises LogUnusable."""
-    by_id: dict[TaskId, TaskId] = {list_id(parent): parent for parent in parents}
+    """Reads the lists of these tasks, and of their leads. Raises LogUnusable."""
+    asked = list(dict.fromkeys(parents))
     if not hasattr(log, "kept_lists"):
-        return Children(unlisted=list(by_id.values()))
+        return Children(unlisted=asked)
+    leads, unlinked = _leads_of(asked, cast(ChildLog, log))
+    own = _own_children(dict.fromkeys((*asked, *leads.values())), cast(ChildLog, log))
+    return Children(own.listed, [*own.unlisted, *unlinked], leads)
+
+
+def _leads_of(tasks: Sequence[TaskId], log: ChildLog) -> tuple[dict[TaskId, TaskId], list[TaskId]]:
+    """Returns the merged ones of these tasks with their leads, and the tasks whose links cannot be read."""
+    wanted = set(tasks)
+    leads: dict[TaskId, TaskId] = {}
+    unread = set()
+    for link in log.kept_lists(link_ids(tasks)):
+        try:
+            if (found := _decode_links(link.text)).version > LIST_FORMAT:
+                raise ValueError("a newer release has written it")
+            for lead, texts in found.merged.items():
+                leads |= dict.fromkeys(filter(wanted.__contains__, parse_runs(texts)), parse_id(lead))
+        except (msgspec.DecodeError, ValueError):
+            unread.add(link.id)
+    return leads, [each for each in tasks if link_id(each) in unread] if unread else []
+
+
+def _own_children(parents: Iterable[TaskId], log: ChildLog) -> Children:
+    by_id: dict[TaskId, TaskId] = {list_id(parent): parent for parent in parents}
     listed, unlisted = [], _with_old_marks(by_id.values(), log)
-    for each in cast(ChildLog, log).kept_lists(ids_of(by_id)):
+    for each in log.kept_lists(ids_of(by_id)):
         try:
             if (found := _decode(each.text)).version > LIST_FORMAT:
                 raise ValueError("a newer release has written it")

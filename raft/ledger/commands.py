@@ -311,6 +311,12 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
     ids: Ids
 
 
+class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
+    """The ledger need no longer know into which tasks these were merged (``ValueTable.ended``)."""
+
+    ids: Ids
+
+
 class PutQueue(msgspec.Struct, frozen=True, array_like=True, tag="Q"):
     queue: str
     paused: bool
@@ -423,7 +429,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit
+    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

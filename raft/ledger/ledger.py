@@ -44,7 +44,7 @@ from oncekeeper.raft.ledger.state import (
     Session,
 )
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
-from oncekeeper.raft.ledger.values import admit
+from oncekeeper.raft.ledger.values import admit, forget_leads
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]
@@ -56,6 +56,7 @@ CHECKSUM_ITEMS_MAX = 4000
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
     c.Admit: admit,
+    c.ForgetLeads: forget_leads,
     c.Settle: ledger_claims.settle,
     c.Extend: ledger_claims.extend,
     c.Heartbeat: ledger_sessions.heartbeat,

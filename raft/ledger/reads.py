@@ -327,6 +327,11 @@ class LedgerReads:
         """The places that tasks hold for their values. Only ``apply`` may change them."""
         return self._state.values
 
+    def leads_of(self, ids: Ids) -> list[TaskId]:
+        """Returns the tasks into which these ended ones were merged, as far as the log may not tell that yet."""
+        ended = self._state.values.ended
+        return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
+
     @property
     def schedules(self) -> Mapping[str, Schedule]:
         return MappingProxyType(self._state.schedules)

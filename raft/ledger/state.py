@@ -340,6 +340,7 @@ class LedgerState:
         for lead in self.values.changed(ids, new):
             for part, count, value in list(self.under(self.merged, lead.merge)):
                 self.events.append(MergeEnded(part, lead.id, lead.handler, new is None))
+                self.values.ended.set(part, lead.id)
                 if new is None:
                     self.execute(part, count, value)
                     self.values.spare(part, self.executed.generation_starts)

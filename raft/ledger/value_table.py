@@ -18,7 +18,7 @@ import msgspec
 
 from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.dedup.runmap import extend
+from oncekeeper.dedup.runmap import RunMap, extend
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
@@ -72,6 +72,7 @@ class ValuesRow(msgspec.Struct, frozen=True, array_like=True):
     starts: tuple[StartGroup, ...] = ()
     merges_given: int = 0
     spared: tuple[tuple[int, int], ...] = ()
+    ended: tuple[tuple[Ids, TaskId], ...] = ()
 
 
 class ValueTable:
@@ -86,6 +87,10 @@ class ValueTable:
         self.spared = Counter(dict(row.spared))
         """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
         generation, because the set forgets them with it; range ids under FOR_EVER."""
+        self.ended: RunMap[TaskId] = RunMap()
+        """For merged tasks that have ended lately: the task that stood for them."""
+        for ids, lead in row.ended:
+            self.ended.set(ids, lead)
         self.starts = RecentStarts(row.starts)
         self.freed: list[bytes] = []
         """The values for which the proposal that is being applied may have made a place free."""
@@ -93,8 +98,8 @@ class ValueTable:
             self.add(place)
 
     def row(self) -> ValuesRow:
-        spared = tuple(sorted(self.spared.items()))
-        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given, spared)
+        spared, ended = tuple(sorted(self.spared.items())), tuple(self.ended.items())
+        return ValuesRow(tuple(self.places.values()), self.starts.groups(), self.merges_given, spared, ended)
 
     # --- questions --------------------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ being open with its first claim, so its run begins after all submits that it sta
 the exception that a user asks for: such a task is open until it has ended.
 
 A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
-cancelled, the merged one is cancelled.
+cancelled, the merged one is cancelled. Either way the ledger keeps the link until the leader has copied it to the
+log (node/leader/merge_lister.py), because a flow includes what the other task has submitted.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from oncekeeper.dedup.claims import Dead, MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.raft.ledger.commands import Admit, Answered, Outcome, Span, TasksMerged
+from oncekeeper.raft.ledger.commands import Admit, Answered, Done, ForgetLeads, Outcome, Span, TasksMerged
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import ValuePlace
@@ -54,6 +55,12 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
     if outcome is Outcome.DEAD:
         return bool(rule.ordered) and rule.if_dead == "wait"
     return outcome is Outcome.SUSPECT and rule.keeps_order
+
+
+def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
+    state.check_ids("ids", command.ids)
+    state.values.ended.remove(command.ids)
+    return Done()
 
 
 def _check(state: LedgerState, command: Admit) -> None:
@@ -105,8 +112,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_place(key)) is None:
             place.is_open = True
-        elif state.states.runs < state.settings.entries_max // 2:  # the other half is for claims
-            return _merge(state, place, other)
+        elif state.states.runs + values.ended.runs < state.settings.entries_max // 2:
+            return _merge(state, place, other)  # the other half of the entries is for claims
     values.add(place)
     if rule.debounce_ms and place.was_claimed:
         values.put_before_newer(place)  # a node asks for keyed tasks and for others in separate commands

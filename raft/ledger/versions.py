@@ -45,6 +45,7 @@ from oncekeeper.raft.ledger.commands import (
     Enlist,
     Extend,
     Fact,
+    ForgetLeads,
     Keep,
     Lapse,
     Proposal,
@@ -79,6 +80,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Enlist: 6,
     Keep: 6,
     Admit: 6,
+    ForgetLeads: 6,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

@@ -69,3 +69,10 @@ def end(flow: str) -> None:
     with engine.begin() as transaction:
         count = sa.text("SELECT count(*) FROM leaves WHERE flow = :flow")
         write(transaction, "ends", flow, transaction.execute(count, {"flow": flow}).scalar())
+
+
+@app.task(on_doubt="rerun", unique="unfinished", retries=1000, retry_delay_max="100ms")
+def shared(flow: str) -> None:
+    if (HOME / f"closed {flow}").exists():
+        raise FileExistsError("as told")
+    fragile.submit(flow)

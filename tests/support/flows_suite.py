@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from oncekeeper import Handle
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.dedup.ids import parse_id
+from oncekeeper.log.children import children_of
 from tests.support.real_cluster import RealCluster
 
 APP = "tests.support.flow_app:app"
@@ -60,6 +64,43 @@ def wait_and_explain(cluster: RealCluster) -> None:
     cluster.client.handle(waiting).result(WAIT_S, default=None)
     assert rows(cluster.home, "ends", "a") == [("a", len(LEAVES))] * 2
     assert rows(cluster.home, "leaves", "a") == [("a", number) for number in LEAVES]
+
+
+def wait_behind_a_merge(cluster: RealCluster, kills: bool = False) -> None:
+    """Dependents of a merged task wait for the children of its lead, also after the ledger has forgotten that."""
+
+    def submit(handler: str, **more: Any) -> Handle[Any]:
+        return client.submit(handler, {"flow": "m"}, queue="default", **more)
+
+    client = cluster.client
+    (closed := cluster.home / "closed m").touch()
+    (broken := cluster.home / "broken m").touch()
+    lead, merged = submit("flow.shared", key="lead"), submit("flow.shared", key="merged")
+    eventually("it is merged", lambda: merged.info().merged_into or lead.info().merged_into)
+    merged = merged if merged.info().merged_into else lead
+    ends = [submit("flow.end", after=merged.with_children)]
+    closed.unlink()
+    eventually("the lead has run", lambda: merged.status() == "executed", WAIT_S)
+    if kills:
+        for node in cluster.running():
+            cluster.kill(node)
+        cluster.start()
+        cluster.wait_up()
+    eventually(
+        "the log has the link",
+        lambda: client.with_log(partial(children_of, [parse_id(merged.id)])).leads,
+        WAIT_S,
+    )
+    ends.append(submit("flow.end", after=merged.with_children))
+    eventually("both ends are blocked", lambda: len(list(client.tasks("blocked"))) == 2, WAIT_S)
+    assert rows(cluster.home, "ends", "m") == []
+
+    broken.unlink()
+    (dead,) = client.tasks("dead")
+    client.handle(dead["id"]).retry()
+    for end in ends:
+        end.result(WAIT_S, default=None)
+    assert rows(cluster.home, "ends", "m") == [("m", len(LEAVES))] * 2
 
 
 def kill_during_flows(cluster: RealCluster, count: int, kills: int) -> None:

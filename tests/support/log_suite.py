@@ -14,7 +14,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.children import ChildLog, child_of, children_of, list_id
+from oncekeeper.log.children import ChildLog, child_of, children_of, links_of, list_id
 from oncekeeper.log.generation import Generation, Progress, generations_of
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
@@ -392,6 +392,16 @@ def test_results_are_kept_apart_from_parked_tasks_and_for_a_time(log: TaskLog) -
     many = [TaskResult(n, "shop.pay", b"%d" % n) for n in range(3, 303)]
     log.keep_results(many)
     assert sorted(log.kept_results(Ids(((3, 999),))), key=lambda each: each.id) == many
+
+
+def test_a_merged_task_has_the_children_of_its_lead_and_no_link_replaces_another(log: TaskLog) -> None:
+    assert isinstance(log, ChildLog)
+    key = b"k" * 16
+    log.append([child_of(1, run(10, 3)), child_of(key, run(30, 1))])
+    log.keep_lists(links_of({2: 1, 3: key, b"m" * 16: 1}))
+    log.keep_lists(links_of({5: 1, 256: 1}))
+    assert children_of([2, 4], log) == ([(1, Ids(((10, 3),)), Ids())], [], {2: 1})
+    assert children_of([3, 5, 256, b"m" * 16], log).leads == {3: key, 5: 1, 256: 1, b"m" * 16: 1}
 
 
 def test_children_are_listed_with_their_append_and_no_list_replaces_another(log: TaskLog) -> None:

@@ -6,10 +6,12 @@ from __future__ import annotations
 from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit
 from oncekeeper.node.coordinator.admissions import Admitting
 from oncekeeper.node.coordinator.claimer import Claimer
+from oncekeeper.node.coordinator.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.value_line import ValueLine
 from oncekeeper.node.coordinator.value_lines import ValueLines
+from oncekeeper.node.leader import merge_lister
 from oncekeeper.raft.ledger import value_table, values
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
 from oncekeeper.raft.ledger.value_table import ValueTable
@@ -115,4 +117,18 @@ _IN_COORDINATOR = (
         {"values": True, "fault": "cluster restored"},
     ),
 )
-PLANTS_IN_VALUES = (*_IN_LEDGER, *_IN_COORDINATOR)
+_IN_FLOWS = (
+    Plant(
+        "leads-not-asked",
+        "the walk of a flow does not ask the ledger into which task another was merged",
+        edit(FlowWalk, "round", "ledger.leads_of(wanted)", "[]"),
+        {"values": True, "dependents": True},
+    ),
+    Plant(
+        "leads-not-listed",
+        "the ledger forgets into which task another was merged, and the log does not have it",
+        edit(merge_lister, "_keep", "log.keep_lists(links_of(leads))", "pass"),
+        {"values": True, "dependents": True},
+    ),
+)
+PLANTS_IN_VALUES = (*_IN_LEDGER, *_IN_COORDINATOR, *_IN_FLOWS)

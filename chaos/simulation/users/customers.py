@@ -21,9 +21,10 @@ from oncekeeper.chaos.simulation.users.attention import Attention
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.users.postponer import Postponer
 from oncekeeper.chaos.simulation.workload import HOUR_MS, PARTNER_QUEUE
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id
+from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import with_flows
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.operations.close import decide
 from oncekeeper.raft.ledger import commands as c
@@ -54,9 +55,10 @@ class Customers:
         self._postponer = Postponer(clients)
         self._stored: list[TaskBatch] = []
         self._keys = 0
+        self._flow_random = Random(f"flows of customers {seed}")
 
     async def work(self) -> None:
-        await asyncio.gather(self._submit_all(), self._submit_all(), self._interfere())
+        await asyncio.gather(self._submit_all(), self._submit_all(), self._interfere(), self._await_flows())
 
     @property
     def _is_working(self) -> bool:
@@ -115,6 +117,23 @@ class Customers:
                 answers = await self.clients.ask(lambda face: face.propose((c.AllocateIds(count),), 300), 0.4)
                 return Ids(((answers[0].start, count),)), ()
         return Ids((), tuple(self.random.getrandbits(128).to_bytes(16, "big") for _ in range(count))), ()
+
+    async def _await_flows(self) -> None:
+        """Submits tasks that wait for the flows of tasks which may be merged, before or after these have ended."""
+        draw = self._flow_random
+        while self._is_working and self.world.run_owner is not None:
+            await asyncio.sleep(0.3 * draw.random())
+            if merging := [batch for batch in self._stored if self._rules[batch.handler].merges]:
+                parent = ids_of([draw.choice(list(draw.choice(merging[-5:]).ids))])
+                batch = TaskBatch(
+                    handler="post",
+                    ids=ids_of([draw.randbytes(16)]),
+                    bodies=(b"{}",),
+                    after=with_flows(parent, parent),
+                    if_fails=draw.choice(("cancel", "run")),
+                )
+                self.world.judge.expected_dependents.submitted(batch)
+                await self.clients.append(batch)
 
     async def _interfere(self) -> None:
         """Does what people do with tasks that were submitted."""

@@ -213,7 +213,7 @@ class KafkaLog:
             for topic, _, piece in pieces:
                 self._check_size(piece, [topic])
             if lists:
-                self._list_first(lists)
+                self.keep_lists(lists)
             self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
@@ -566,13 +566,10 @@ class KafkaLog:
         return results_of(each for each in self._kept().find(ids) if each.at_ms < before_ms)
 
     def keep_lists(self, lists: Sequence[TaskResult]) -> None:
-        self.keep_results(lists)
-
-    def _list_first(self, lists: Sequence[TaskResult]) -> None:
         """Stores lists of children, before the children. Raises Unsent or LogUnusable.
 
-        Handlers must be able to submit without the topic of results. Nodes cannot read lists then, so tasks after
-        flows wait."""
+        Handlers must be able to submit, and tasks to be merged, without the topic of results. Nodes cannot read
+        lists then, so tasks after flows wait."""
         if time.monotonic() < self._no_lists_until:
             return
         try:
@@ -583,7 +580,7 @@ class KafkaLog:
             self._no_lists_until = time.monotonic() + _NO_LISTS_S
             return
         try:
-            self.keep_lists(lists)
+            self.keep_results(lists)
         except UnknownAppend as error:
             raise Unsent(str(error)) from error  # the tasks were not sent
 

@@ -152,6 +152,46 @@ def test_dependents_inside_of_their_flow_wait_for_the_rest_and_others_wait_for_t
     assert shop.run() == ["leaf", "inner", "inner", "after inner", "outer"]
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("rule", [{"unique": "waiting"}, {"unique": "unfinished"}, {"debounce": "1s"}])
+def test_a_merged_task_has_the_children_of_the_task_that_ran_for_it(
+    shop: Shop, rule: dict[str, Any], is_nested: bool, is_late: bool
+) -> None:
+    @shop.app.task(**rule)
+    def refresh() -> None:
+        shop.tree.submit(0)
+
+    @shop.app.task
+    def root(key: str) -> None:
+        refresh.options(key=key, delay="10s").submit()
+
+    parents = [root.submit(key) for key in "ab"] if is_nested else refresh.submit_many([(), ()])
+    if is_late:
+        shop.cluster.advance("1m")
+    for parent in parents:
+        shop.end(parent.with_children)
+    assert shop.run() == ["leaf", "end", "end"]
+
+
+def test_a_task_that_was_merged_into_a_failed_one_has_its_children_and_can_be_retried_alone(
+    shop: Shop,
+) -> None:
+    @shop.app.task(unique="waiting")
+    def refresh() -> None:
+        shop.step.options(submit_now=True, delay="1h", key="alarm").submit("alarm")
+        shop.step("refresh")
+
+    shop.broken.add("refresh")
+    _, merged = refresh.submit_many([(), ()])
+    for way in ("run", "wait"):
+        shop.end(merged.with_children, way, if_fails=way)
+    assert shop.run() == ["alarm", "run"]
+    shop.broken.clear()
+    merged.retry()
+    assert shop.run()[2:] == ["refresh", "wait"]
+
+
 def test_it_waits_if_an_older_release_has_stored_the_children(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:

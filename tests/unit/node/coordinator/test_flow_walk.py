@@ -29,6 +29,9 @@ class Walked:
         self.classified += len(ids)
         return [Span(1, self.outcomes.get(each, Outcome.NEW)) for each in ids]
 
+    def leads_of(self, ids: Ids) -> list[TaskId]:
+        return []
+
     def round(self: Any, is_full: bool = False) -> FlowState:
         steps = self.walk.round(self, is_full)
         try:

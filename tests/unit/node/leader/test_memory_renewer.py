@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
-from oncekeeper.log.children import child_of, children_of
+from oncekeeper.log.children import child_of, children_of, links_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskResult
 from oncekeeper.message.envelope import TaskBatch, encode_task
@@ -178,3 +178,14 @@ def test_a_flow_is_remembered_while_a_task_waits_for_it() -> None:
     months.pass_days(60)
     assert world.effects == {PAID: 1, PICKED: 1, b"s" * 16: 1, end: 1}
     assert children_of([PAID, PICKED], world.log).listed == []
+
+
+def test_the_lead_of_a_merged_task_is_remembered_while_a_task_waits_for_its_flow() -> None:
+    months = Months()
+    world, merged = months.world, months.world.submit("pay", 1)
+    world.log.keep_lists(links_of(dict.fromkeys(merged, PAID)))
+    slow = TaskBatch(handler="pay", ids=ids_of([PICKED]), bodies=(b"{}",), due_ms=100_000)
+    world.log.append([child_of(PAID, slow)])
+    world.submit("send", 1, after=with_flows(merged, merged), due_ms=60_000)
+    months.pass_days(90)
+    assert [*world.effects] == [*merged]
