@@ -352,11 +352,11 @@ class World:
             for item in self.log.read(number, before[number], 1 << 30, 1 << 30):
                 if isinstance(item, Fetched):
                     self.judge.timetables.appended(item.batch)
-                    self._note_fired(item.batch)
+                    self.note_fired(item.batch)
                     self.judge.placed(number, item.base, item.batch.ids)
         return appended
 
-    def _note_fired(self, batch: TaskBatch) -> None:
+    def note_fired(self, batch: TaskBatch) -> None:
         """The tasks of schedules obey the rules for values, too. They all have the value 0."""
         if batch.submitted_by.startswith("schedule ") and next(iter(batch.ids)) not in self.values.tasks:
             for info in self.handlers:

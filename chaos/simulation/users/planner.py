@@ -154,6 +154,7 @@ class Planner:
         history, t_ns = self.world.judge.history, self.world.judge.t_ns
         policy = POLICY[message.handler]
         history.submit([task_id], policy, acknowledged=False, t_ns=t_ns)
+        self.world.note_fired(*batches_of([message]))
         for _ in range(2):
             if await self._told(lambda face: face.append(batches_of([message]))):
                 history.submit([task_id], policy, acknowledged=True, t_ns=self.world.judge.t_ns)
