@@ -17,6 +17,7 @@ import oncekeeper.node.chaos_hooks
 import oncekeeper.node.coordinator.delays
 import oncekeeper.node.coordinator.dependents
 import oncekeeper.node.coordinator.limit_gate
+import oncekeeper.node.leader.merge_lister
 import oncekeeper.node.leader.schedule_firer
 import oncekeeper.node.leader.task_requeuer
 import oncekeeper.node.leader.version_raiser
@@ -121,6 +122,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.operations.reschedule, "ASK_PEER_MS", 700),
         (oncekeeper.node.coordinator.limit_gate, "START_WITHIN_MS_MAX", 1_500),
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
+        (oncekeeper.node.leader.merge_lister, "PASS_S", 0.05),
         (oncekeeper.node.leader.schedule_firer, "BACKLOG_MAX", BACKLOG_MAX),
         (oncekeeper.node.session.ledger_comparison, "EVERY_MS", 1_000),
         (Node, "_fatal", _fatal),

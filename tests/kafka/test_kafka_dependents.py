@@ -30,5 +30,6 @@ def test_flows_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_up()
         flows_suite.wait_and_explain(cluster)
+        flows_suite.wait_behind_a_merge(cluster, kills=True)
         flows_suite.kill_during_flows(cluster, 30, kills=1)
     delete_topics(kafka.bootstrap(), cluster.prefix)
