@@ -8,12 +8,17 @@ from oncekeeper.chaos.testing.world import MemoryWorld
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, parse_id
 from oncekeeper.errors import UnknownTask
 from oncekeeper.handle import Handle
+from oncekeeper.log.children import Children, children_of
 from oncekeeper.log.delay_port import has_no_time
-from oncekeeper.message.envelope import ENQUEUED, decode_task
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
+from oncekeeper.message.flows import after_texts
 from oncekeeper.node.coordinator.dependents import look_before
-from oncekeeper.node.operations.lookup import state_of
+from oncekeeper.node.coordinator.flow_walk import Flow, FlowState, FlowWalk, before_as_walked
+from oncekeeper.node.coordinator.flows import flow_of
+from oncekeeper.node.operations.lookup import ended_by, state_of
 from oncekeeper.node.operations.value_of_task import debounced_until, value_of
-from oncekeeper.node.operations.why import Facts, LogEntryRef, lead_of, with_lead
+from oncekeeper.node.operations.why import Awaited, Facts, LogEntryRef, lead_of, limit_in_the_way, with_lead
+from oncekeeper.raft.ledger.commands import Outcome
 
 Known = Handle[Any] | TaskId | str
 
@@ -51,7 +56,8 @@ def _own_facts(world: MemoryWorld, task_id: TaskId) -> Facts:
     if state == "waiting" and (debounce_ms := debounced_until(world.ledger, task_id)) > world.wall_ms:
         state, due_ms = "delayed", debounce_ms
     handler = batch.handler if batch is not None else attempts[0].handler
-    is_ready = state == "waiting" and batch is not None and look_before(world.ledger, batch).awaited is None
+    before = _awaited(world, batch) if batch is not None and state in ("waiting", "delayed") else None
+    is_ready = state == "waiting" and before is None
     return Facts(
         id=task_id,
         batch=batch,
@@ -64,6 +70,8 @@ def _own_facts(world: MemoryWorld, task_id: TaskId) -> Facts:
         submitted_ms=batch.submitted_ms if batch is not None else 0,
         submitted_by=batch.submitted_by if batch is not None else "",
         due_ms=due_ms,
+        after=tuple(after_texts(batch.after)) if batch is not None else (),
+        before=before,
         places=tuple(LogEntryRef(p.partition, p.offset, p.offset < committed[p.partition]) for p in places),
         parked=parked[0].kind if parked else "",
         parked_reason=parked[0].reason if parked else "",
@@ -71,5 +79,37 @@ def _own_facts(world: MemoryWorld, task_id: TaskId) -> Facts:
         events=tuple(event for each in world.events if (event := each.of(task_id)) is not None),
         on_doubt=world.infos[handler].on_doubt if handler in world.infos else "",
         queue_paused=batch is not None and world.ledger.paused(batch.queue),
+        limit=limit_in_the_way(world.ledger, batch.queue, handler) if batch is not None else "",
         value=value_of(world.ledger, batch, world.infos.get(handler), is_ready, world.wall_ms),
     )
+
+
+def _awaited(world: MemoryWorld, batch: TaskBatch) -> Awaited | None:
+    """Returns the task that a dependent waits for; None if it waits for none."""
+    ledger = world.ledger
+    if not batch.after:
+        return None
+    if (flow := flow_of(batch)) is None:
+        awaited, tasks = look_before(ledger, batch).awaited, len(batch.after)
+        executed = sum(
+            span.count for span in ledger.classify(batch.after) if span.outcome is Outcome.EXECUTED
+        )
+    else:
+        walked = _walked(world, flow)
+        awaited = before_as_walked(walked, flow.if_fails, batch.ids).awaited
+        executed, tasks = walked.executed, walked.tasks
+    if awaited is None:
+        return None
+    state = ended_by(ledger.describe(awaited)) or state_of(ledger, awaited)
+    return Awaited(awaited, state, executed, tasks, is_of_flow=flow is not None)
+
+
+def _walked(world: MemoryWorld, flow: Flow) -> FlowState:
+    steps = FlowWalk(flow).round(world.ledger, is_full=True)
+    try:
+        wanted = next(steps)
+        while True:
+            wanted = steps.send(children_of(wanted, world.log) if wanted else Children())
+    except StopIteration as end:
+        state: FlowState = end.value
+        return state

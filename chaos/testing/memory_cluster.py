@@ -250,7 +250,9 @@ class InMemoryCluster:
         while self.now_ms < until_ms:
             # Take small steps while limits are in use: the ledger measures rates of starts by the steps of its
             # clock.
-            step_max_ms = 1_000 if self._world.ledger.limits.usage else STEP_MS_MAX
+            ledger = self._world.ledger
+            is_dating = any(group.steps < 2 for group in ledger.values.starts.groups())
+            step_max_ms = 1 if is_dating else 1_000 if ledger.limits.usage else STEP_MS_MAX
             step_ms = min(step_max_ms, until_ms - self.now_ms)
             self._world.now_ms += step_ms
             self._world.propose((Advance("test", step_ms),))

@@ -11,7 +11,10 @@ from oncekeeper.chaos.testing.loops import HandlerLoop, check_as_a_worker
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TimeIsUp
+from oncekeeper.log.delay_port import when_admitted
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.pools.evidence import Evidence
@@ -189,3 +192,21 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         soonest = next((row.due_ms for row in later if row.due_ms > world.wall_ms), None)
         if soonest is not None:  # due tasks that the coordinator has not loaded yet
             yield world.now_ms + soonest - world.wall_ms
+        if world.ledger.values.starts.total and self._waits_for_a_rate():
+            for group in world.ledger.values.starts.groups():
+                ends_ms = group.at_ms + group.window_ms + group.within_ms if group.steps == 2 else 0
+                yield world.now_ms + max(1, ends_ms - world.ledger.now_ms)
+
+    def _waits_for_a_rate(self) -> bool:
+        """Whether a task waits for a value that has recent starts. A real node needs no time for that, because
+        the ledger wakes it."""
+        world = self.world
+        waiting = {
+            row.line for row in world.log.delays.due(range(world.log.partitions), 1 << 48, None, 1 << 30)
+        }
+        for piece in self.coordinator.in_hand():
+            info = world.infos.get(piece.batch.handler)
+            if info is not None and (rule := parse_rule(info.per)) is not None and rule.starts:
+                waiting.update(map(when_admitted, value_keys(rule, piece.batch.handler, piece.bodies)))
+        started = (key for group in world.ledger.values.starts.groups() for key in group.each_key())
+        return any(when_admitted(key) in waiting for key in started)

@@ -310,11 +310,16 @@ async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
 async def _state_now(node: NodeApi, task_id: TaskId) -> str:
     found = await node.with_log(lambda log: state_in_log(log, task_id))
     standing = node.ledger.describe(task_id)
+    if standing.state in ("new", "unallocated"):
+        return found
+    return ended_by(standing) or state_of(node.ledger, task_id)
+
+
+def ended_by(standing: TaskState) -> str:
+    """Returns "expired" or "closed" for a cancelled task that no retry brings back; else an empty text."""
     if standing.state == "cancelled" and standing.by == EXPIRED:
         return "expired"
-    if standing.is_closed:
-        return "closed"
-    return found if standing.state in ("new", "unallocated") else state_of(node.ledger, task_id)
+    return "closed" if standing.is_closed else ""
 
 
 async def _first_of_chain(node: NodeApi, task_id: TaskId) -> TaskId:

@@ -133,6 +133,32 @@ def test_why_names_the_rate_or_the_task_that_a_value_waits_for(cluster: InMemory
     assert cluster.why(failing)[-1] == "It holds back all later tasks for account=7."
 
 
+def test_the_clock_moves_on_for_tasks_that_wait_for_the_rate_of_their_value(cluster: InMemoryCluster) -> None:
+    began_ms = cluster.now_ms
+    exports = [export.submit("acme") for _ in range(3)]
+    book.submit(7, "fail")
+    behind = book.submit(7, "next")
+    cluster.advance("59m")
+    assert [each.status() for each in exports] == ["executed", "waiting", "waiting"]
+    cluster.run_until_idle()
+    assert [each.status() for each in (*exports, behind)] == [*["executed"] * 3, "waiting"]
+    assert (cluster.now_ms - began_ms) // 60_000 == 120  # not on to the end of the last start's hour
+
+
+@pytest.mark.parametrize("is_flow", [False, True])
+def test_why_names_the_dead_letter_that_blocks_a_dependent(cluster: InMemoryCluster, is_flow: bool) -> None:
+    dead = book.submit(7, "fail")
+    last = report.options(after=dead.with_children if is_flow else dead).submit()
+    cluster.run_until_idle()
+    assert cluster.why(last)[-1].startswith(
+        f"It is blocked: task {dead.id} is a dead letter. It goes on after"
+    )
+    dead.close()
+    assert cluster.why(last)[-1].startswith(
+        f"It is blocked: task {dead.id} is a dead letter that was closed."
+    )
+
+
 def test_a_debounced_task_waits_behind_the_run_that_is_in_doubt(cluster: InMemoryCluster) -> None:
     doubted = save.submit(1, "doubt")
     cluster.advance("2m")
