@@ -191,8 +191,8 @@ def close(
     cluster: ClusterOption = None,
     json: JsonOption = False,
 ) -> int:
-    """Close dead letters for good. They count as cancelled, and cannot be retried. Tasks that they block
-    will never run."""
+    """Close dead letters for good. They count as cancelled, and cannot be retried. Tasks that are blocked by
+    `after` will never run. The next task of an `ordered` value starts."""
     if bool(task_ids) == bool(cause) or (dry_run and not cause):
         raise BadUsage("give either ids, or --cause (and with it --dry-run)")
     if task_ids:

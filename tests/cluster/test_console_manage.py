@@ -45,7 +45,7 @@ def test_dead_letters_are_closed_singly_selected_and_by_cause(shop: Shop, page: 
 
     visit(page, f"task/{shop.tasks['dead']}")
     press(page, "Close…")
-    expect(page.get_by_role("dialog")).to_contain_text("Tasks that they block will never run.")
+    expect(page.get_by_role("dialog")).to_contain_text("Tasks that are blocked by “after” will never run.")
     page.get_by_label("Reason").press_sequentially("<b>refunded</b>")
     press(page, "Close for good")
     expect(page.locator("main")).to_contain_text("by ann: <b>refunded</b>.")

@@ -4,7 +4,8 @@ import { counted } from "./format";
 import { Act } from "./parts";
 import { many, reason as reasonOf, tell } from "./state";
 
-export const FOR_GOOD = "Closed dead letters count as cancelled, and cannot be retried. Tasks that they block will never run.";
+export const FOR_GOOD =
+  "Closed dead letters count as cancelled, and cannot be retried. Tasks that are blocked by “after” will never run. The next task of an ordered value starts.";
 
 export function ReasonInput({ value, set }: { value: string; set: (text: string) => void }) {
   return (
