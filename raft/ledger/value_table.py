@@ -115,7 +115,7 @@ class ValueTable:
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a place, once ``ending`` of its running ones have given
         theirs up. With a rule that merges, limits apply only to claims, so that there is a task to merge into."""
-        if len(self.places) >= PLACES_MAX or self.starts.total >= STARTS_MAX:
+        if len(self.places) >= PLACES_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:
             return 1

@@ -65,6 +65,14 @@ class Values(Driver):
         return [self.ledger.describe(each).state for each in ids]
 
 
+def test_too_many_recent_starts_hold_back_only_tasks_with_a_rate(monkeypatch):
+    monkeypatch.setattr("oncekeeper.raft.ledger.value_table.STARTS_MAX", 1)
+    it = Values(ValueRule("tenant", 0, 5, 60_000))
+    assert it.admit(1) + it.start(1) + it.admit(2) == [PLACED, GRANTED, LIMITED]
+    it.rule = ORDERED
+    assert it.admit(3, key=B) == [PLACED]
+
+
 def test_a_value_has_as_many_places_as_its_concurrency_and_a_claim_needs_one():
     it = Values(ValueRule("tenant", concurrency=2))
     assert it.admit(1, 2, 3) + it.admit(4, key=B) + it.admit(2) == [PLACED, PLACED, LIMITED, PLACED, PLACED]
