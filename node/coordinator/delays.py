@@ -29,6 +29,7 @@ from attrs import define, field
 from oncekeeper.log.delay_port import (
     ENQUEUE,
     RUN,
+    WHEN_RESUMED_MS,
     Deferral,
     Delayed,
     DelayStore,
@@ -81,6 +82,8 @@ RELOAD_ROWS = 4_000
 """Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
 LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
 _MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
+_LATEST_MS = WHEN_RESUMED_MS - _MOVE_STEP_MS
+"""Other producers may name any year. In the store, later times mean that a task waits for something else."""
 _Kept = tuple[TaskSlice, int]
 
 
@@ -185,6 +188,7 @@ class Delays:
         piece.enter(SliceState.STORING)
         if not self._partitions.is_ours(piece):
             return
+        due_ms = min(due_ms, _LATEST_MS)
         if piece.row is None:
             self._defer(piece, due_ms)
         else:

@@ -301,8 +301,10 @@ class DueQueue:
         return self._busy.parts(row, False)
 
     def take(self, row: Delayed) -> None:
-        """Another part of the coordinator has fetched these tasks."""
-        self._busy.add(row)
+        """Another part of the coordinator has fetched these tasks. Nothing is busy in a paused partition, because
+        ``assign`` would never forget it."""
+        if row.partition in self._known:
+            self._busy.add(row)
 
     @property
     def has_due(self) -> bool:

@@ -493,6 +493,7 @@ class Intake:
                 self._take_due(self._state.delays.fetched(event))
             case m.LookedUp(ticket) if ticket in self._copies:
                 firsts, others = self._copies.looked_up(event)
+                self._lines.stored_by_others(self._state.delays.not_in_hand(event.rows))
                 self._join_and_sort(firsts)
                 for piece in others:
                     self.doubt_our_replica(piece)

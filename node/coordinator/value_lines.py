@@ -24,13 +24,13 @@ import msgspec
 from attrs import define, field
 
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import Delayed, shelf_of, when_admitted
+from oncekeeper.log.delay_port import Delayed, shelf_of, waits_for_value, when_admitted
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.body_room import BodyRoom
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
 from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, is_keyed, line_name
 from oncekeeper.node.coordinator.value_line import UNKNOWN, InLine, ValueLine
 from oncekeeper.node.coordinator.value_shelf import ValueShelf
 from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted, LoadLines
@@ -226,7 +226,8 @@ class ValueLines:
             if self._holders_behind(line):
                 owned.wanted[line.number] = line
                 return True
-            return self.tasks <= self._settings.tasks_max or not self._may_store
+            has_room = self.tasks <= self._settings.tasks_max and not self._lacks_bytes(head.piece)
+            return has_room or not self._may_store
         if line.entries:
             turns = self.turns_of(line.entries[0])
             if self._is_crowded(owned, line, turns):
@@ -249,6 +250,16 @@ class ValueLines:
     def _is_crowded(self, owned: OwnedLines, line: ValueLine, turns: Turns) -> bool:
         """Whether too many lines wait for their turn. Those from a sweep go first, because they have waited."""
         waiting, settings = len(self.ready.get(turns, ())), self._settings
+        if (
+            turns[2]
+            and self._lacks_bytes(line.entries[0].piece)
+            and self._may_store
+            and self._is_busy(*turns[:2])
+        ):
+            shelf = self._shelf(owned, line.number)
+            shelf.heavy.add(turns[1])
+            shelf.is_due = True
+            return True
         if waiting < settings.ready_max or not self._may_store:
             return False
         shelf = self._shelf(owned, line.number)
@@ -256,6 +267,15 @@ class ValueLines:
         is_crowded = not line.is_swept or waiting >= settings.ready_max + 2 * settings.sweep_rows
         shelf.is_due |= is_crowded
         return is_crowded
+
+    def _is_busy(self, partition: int, handler: str) -> bool:
+        """Whether tasks wait for their turn or for a worker. If none does, even a large one must come in."""
+        return bool(
+            self.ready.get((partition, handler, True)) or self._ledger.values.unclaimed[partition, handler]
+        )
+
+    def _lacks_bytes(self, piece: TaskSlice) -> bool:
+        return piece.weight > 0 and not self._bodies.wants(line_name(piece.batch), piece.partition)
 
     def _kept(self, line: ValueLine) -> int:
         """Returns how many tasks the line may keep in memory."""
@@ -325,7 +345,9 @@ class ValueLines:
         idle_ms = self._settings.idle_ms
         self._idle_look_ms = self.now_ms + idle_ms
         for turns, lines in list(self.ready.items()):
-            while lines and lines[0].active_ms < self.now_ms - READY_IDLE * idle_ms:
+            # Large tasks that have a place come back from the store only if their handler has room for them.
+            is_heavy = bool(lines) and any(self._lacks_bytes(each.piece) for each in lines[0].entries[:1])
+            while lines and lines[0].active_ms < self.now_ms - (1 if is_heavy else READY_IDLE) * idle_ms:
                 line = lines.popleft()
                 line.is_ready = False
                 shelf = self._shelf(self._owned[line.partition], line.number)
@@ -355,6 +377,16 @@ class ValueLines:
             self._is_used = True
             if shelf_of(number) not in owned.shelves:
                 self._shelf(owned, number, is_new=False)
+
+    def stored_by_others(self, rows: Iterable[Delayed]) -> None:
+        """A former owner has stored these tasks, perhaps after we asked the store. We skip them in the log as
+        second copies, so their lines must load them before any later task."""
+        for row in rows:
+            if waits_for_value(row.due_ms) and (owned := self._owned.get(row.partition)) is not None:
+                self._is_used = True
+                line = self._line(owned, row.line)
+                line.missed(row.offset)
+                self.wake(line)
 
     def written(self, piece: TaskSlice, number: int) -> None:
         line = self._owned[piece.partition].lines[number]
@@ -399,10 +431,11 @@ class ValueLines:
                 for name in shelf.crowded
                 if len(self.ready.get((owned.partition, name, True), ())) >= most
             }
-            if shelf.crowded:
+            if shelf.crowded or any(self._is_busy(owned.partition, name) for name in shelf.heavy):
                 if self.now_ms < self._crowded_sweep_ms:
                     continue
                 self._crowded_sweep_ms = self.now_ms + CROWDED_SWEEP_MS
+            shelf.heavy.clear()
             owned.shelves[first] = owned.shelves.pop(first)  # the shelves take turns
             return shelf.next_numbers()
         return None

@@ -32,6 +32,8 @@ class ValueShelf:
         self.round_ms = round_ms
         self.crowded: set[str] = set()
         """Handlers that had too many lines in memory. The sweep waits for them."""
+        self.heavy: set[str] = set()
+        """The same for handlers whose bodies took too much memory."""
         self._lines = 0
 
     def note(self, number: int) -> None:

@@ -1,0 +1,118 @@
+"""The lines of values beside pauses, late writes, large bodies and strange messages."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.log.delay_port import Deferral, has_no_time, when_admitted
+from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.raft.ledger.commands import AllocateIds, PutQueue
+from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
+from tests.support.coordinated import PARTITIONS, handler
+
+
+class KafkaWorld(ValueWorld):
+    """The partitions belong to one queue, so that a pause stops them as a whole."""
+
+    def new_node(self, name, incarnation):
+        node = super().new_node(name, incarnation)
+        node.queues = dict.fromkeys(range(PARTITIONS), "default")
+        return node
+
+
+def test_a_due_time_in_the_year_9999_is_not_taken_for_a_value():
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.put("app.book", [7], due_ms=TIME_MS_MAX)
+    world.work(3)
+    world.start("n1")
+    world.work(3)
+    (row,) = world.log.delays.find(1)
+    assert (world.started, has_no_time(row.due_ms)) == ([], False)
+
+
+@pytest.mark.parametrize("seed", [8, 55])
+def test_accounts_keep_their_order_while_their_partitions_are_paused_and_change_owners(seed):
+    world = KafkaWorld(seed, {"app.flaky": ORDERED}, values=TIGHT)
+    draw = world.random
+    for _ in range(20):
+        world.put("app.flaky", [draw.choice((0, 0, 1, draw.randrange(9))) for _ in range(5)])
+        world.propose((PutQueue("default", draw.random() < 0.6),))
+        world.shake(30, 0.01)
+        world.work(draw.choice((0, 3)))
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    for value in set(world.value_of.values()):
+        assert world.starts_of(value) == sorted(world.starts_of(value))
+
+
+def test_rows_that_were_loaded_in_a_pause_are_found_again_when_their_partition_comes_back(monkeypatch):
+    never_fails(monkeypatch)
+    world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
+    node = world.nodes["n1"]
+    ids = world.put("app.book", [7] * 12)
+    node.answer_all()
+    node.commit()
+    while not any(isinstance(each, m.LoadLines) for each in node.late):
+        node.work_one()
+        node.answer_one()
+    world.propose((PutQueue("default", True),))
+    world.work(1)
+    node.feed(m.Assigned({}, node.queues))
+    node.assign()
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_a_keyed_task_that_its_former_owner_has_stored_late_is_not_overtaken(monkeypatch):
+    never_fails(monkeypatch)
+    world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.work(1)  # the node has seen that the store is empty
+    keys = tuple(keyed_id("default", key) for key in "ab")
+    batch = TaskBatch(
+        handler="app.book",
+        ids=Ids((), keys),
+        keys=("a", "b"),
+        bodies=(b'{"account":7}',) * 2,
+        per=ORDERED.text,
+    )
+    (place,) = world.log.append([batch])
+    number = when_admitted(value_keys(ORDERED, "app.book", batch.bodies)[0])
+    world.log.delays.defer([Deferral(place.partition, place.base, number, "run", batch.part(0, 1))])
+    world.read()
+    world.check_end()
+    assert [task_id for task_id, _ in world.started] == list(keys)
+
+
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_large_tasks_of_many_values_leave_room_for_other_handlers(monkeypatch, is_paused):
+    never_fails(monkeypatch)
+    rules = {"app.book": ORDERED}
+    settings = m.ValueSettings(placed_max=2 if is_paused else 512, sweep_rows=4)
+    world = ValueWorld(1, rules, nodes=1, values=settings, bodies_bytes_max=200_000)
+    world.handlers = {**world.handlers, "app.other": msgspec.structs.replace(handler("app.other"), kind="io")}
+    world.slots["io"] = 1
+    node = world.start("n1")
+    world.propose((PutQueue("default", is_paused),))
+    for value in range(200):
+        (answer,) = world.propose((AllocateIds(1),))
+        body = b'{"account":%d,"text":"%b"}' % (value, b"x" * 4_000)
+        ids = Ids(((answer.start, 1),))
+        world.log.append([TaskBatch(handler="app.book", ids=ids, bodies=(body,), per=ORDERED.text)])
+        world.value_of[answer.start] = value
+        world.read()
+        node.answer_all()
+    world.submit("app.other", 1, queue="other")
+    for _ in range(30):
+        world.read()
+        node.answer_all()
+        world.pass_time(100)
+    assert "app.other" in [work.handler for work, _ in node.works]
+    assert sum(piece.weight for piece in node.coordinator.in_hand()) < 150_000
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    assert len(world.effects) == 201
