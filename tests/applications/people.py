@@ -190,6 +190,8 @@ def close_holders(cluster: Cluster, witness: Witness, facts: Facts, ids: set[str
                 _answer(cluster, f"/v1/tasks/{task_id}/close", {"reason": "it holds others"}),
             )
             witness.write("act", job, n, act="close", answer=answer, asked=asked, by="attention")
+            if answer == "done":
+                facts.states.pop(task_id, None)  # where the ledger forgets, nobody asks again about an end
 
 
 def _answer(cluster: Cluster, path: str, body: object) -> str:

@@ -265,6 +265,11 @@ class _Stage:
                                 -1:
                             ]
                             alike[states.get(task_id), *last].append(task_id)
+            # A handler may have been killed between a submit with ``submit_now`` and its line.
+            for (job, _), task in self.facts.tasks.items():
+                for run in task.runs[-1:]:
+                    if run.by not in self.facts.ids[job] and states.get(run.id) not in final:
+                        alike[states.get(run.id), run.how].append(run.id)
         self._note(self.cluster.states(list(alike.values())))
 
     def _note(self, states: dict[str, str]) -> None:

@@ -31,6 +31,7 @@ def note(what: str, name: str) -> None:
 
 
 def work(value: str, name: str, mishap: str, seconds: float = 0.002) -> None:
+    assert not current_task().due_ms, "no task is delayed, even if it has waited in the store"
     note("start", name)
     gate = HOME / f"open-{value}"
     while mishap == "wait" and not gate.exists():
