@@ -112,6 +112,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_place(key)) is None:
             place.is_open = True
+        elif other.rule.unique != rule.unique:
+            # The handler's rule has changed. The other task may have started, or have arguments that are too old.
+            other.is_open, place.is_open = False, True
         elif state.states.runs + values.ended.runs < state.settings.entries_max // 2:
             return _merge(state, place, other)  # the other half of the entries is for claims
     values.add(place)
@@ -129,7 +132,7 @@ def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
 def _merge(state: LedgerState, new: ValuePlace, old: ValuePlace) -> Outcome:
     values = state.values
     is_newer = new.offset > old.offset if new.partition == old.partition else new.last_ms >= old.last_ms
-    if not (new.rule.debounce_ms and old.rule.debounce_ms and is_newer):
+    if not (new.rule.debounce_ms and is_newer):
         _merge_into(state, new.id, old)
         return Outcome.MERGED
     values.remove(old)

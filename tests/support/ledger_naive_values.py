@@ -95,9 +95,11 @@ class NaiveValues(NaiveLedger):
         new = Place(key, rule, command.partition, command.offsets[at], [*command.times_ms[at : at + 1]], one)
         new.is_open = rule.merges and (one is None or one.how == "held")
         lead = next((other for other, old in self.places.items() if old.key == key and old.is_open), None)
-        if new.is_open and lead is not None:
+        if new.is_open and lead is not None and self.places[lead].rule.unique != rule.unique:
+            self.places[lead].is_open = False
+        elif new.is_open and lead is not None:
             old = self.places[lead]
-            if not (rule.debounce_ms and old.rule.debounce_ms and self.is_newer(new, old)):
+            if not (rule.debounce_ms and self.is_newer(new, old)):
                 self.merge(each, lead)
                 return Outcome.MERGED, 0, 0
             new.times_ms += self.places.pop(lead).times_ms

@@ -65,6 +65,16 @@ class Values(Driver):
         return [self.ledger.describe(each).state for each in ids]
 
 
+@pytest.mark.parametrize("rule", [ValueRule("doc", unique="waiting"), DEBOUNCED])
+def test_after_a_change_of_the_rule_no_submit_is_swallowed_by_a_run_of_the_old_one(rule):
+    it = Values(ValueRule("doc", unique="unfinished"))
+    assert it.admit(1) + it.start(1) == [PLACED, GRANTED]
+    it.rule = rule
+    it.admit(2, 3)
+    it.end(1)
+    assert sorted(it.states(2, 3)) == ["merged", "new"]
+
+
 def test_too_many_recent_starts_hold_back_only_tasks_with_a_rate(monkeypatch):
     monkeypatch.setattr("oncekeeper.raft.ledger.value_table.STARTS_MAX", 1)
     it = Values(ValueRule("tenant", 0, 5, 60_000))
