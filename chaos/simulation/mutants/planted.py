@@ -514,17 +514,6 @@ PLANTS = (
         CUT_RESCHEDULE,
     ),
     Plant(
-        "claimed-so-started",
-        "a task that was claimed once does not wait for the tasks before it, also after a restore",
-        edit(
-            Dependents,
-            "before",
-            "if not isinstance(found.awaited, bytes) or",
-            "if found.awaited is None or False and",
-        ),
-        RESTORED,
-    ),
-    Plant(
         "a-line-for-each-limit",
         "each limit has a waiting line of its own, so nodes can wait for each other",
         functools.partial(replaced, limits, "ONE_LINE_SINCE", 1_000),
