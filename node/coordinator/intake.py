@@ -484,7 +484,7 @@ class Intake:
                 for partition, shelf in self._state.delays.found_shelves():
                     self._lines.found(partition, shelf)
             case m.LinesLoaded():
-                for piece in map(_piece_of, self._lines.loaded(event)):
+                for piece in map(_piece_of, self._state.line_loads.loaded(event)):
                     self._bodies.add(piece)
                     self._sort(piece)
             case m.DueEnqueued():
@@ -529,7 +529,8 @@ class Intake:
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         if self._lines:
-            self._state.effects.extend(self._lines.loads(is_open and room > 0))
+            self._lines.look()
+            self._state.effects.extend(self._state.line_loads.loads(is_open and room > 0))
             room -= self._lines.overflow
         if self._state.delays is not None:
             if is_open:

@@ -17,8 +17,8 @@ use soon, so the ledger's memory does not grow with the backlog either.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import groupby, islice
+from collections.abc import Collection, Iterable, Mapping
+from itertools import groupby
 
 import msgspec
 from attrs import define, field
@@ -27,19 +27,15 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import Delayed, shelf_of, waits_for_value, when_admitted
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.body_room import BodyRoom
-from oncekeeper.node.coordinator.delays import Delays, DueEntry
+from oncekeeper.node.coordinator.delays import Delays
 from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, is_keyed, line_name
 from oncekeeper.node.coordinator.value_line import UNKNOWN, InLine, ValueLine
 from oncekeeper.node.coordinator.value_shelf import ValueShelf
-from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted, LoadLines
+from oncekeeper.node.coordinator.value_store import ALL
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
 
-FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
-CROWDED_SWEEP_MS = 1_000
-"""A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
-handlers."""
 READY_IDLE = 120
 """A line that is not blocked stays in memory this many times as long as a blocked one."""
 
@@ -77,11 +73,10 @@ class ValueLines:
     ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While a proposal is made: how many places of each value its settlements give up."""
-    _owned: dict[int, OwnedLines] = field(factory=dict, init=False)
+    owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     _changed: dict[ValueLine, None] = field(factory=dict, init=False)
     _is_used = False
     _idle_look_ms = 0
-    _crowded_sweep_ms = 0
 
     def __bool__(self) -> bool:
         """False as long as this node has met no task with a rule."""
@@ -89,21 +84,21 @@ class ValueLines:
 
     def assign(self, epochs: Mapping[int, int]) -> None:
         """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
-        for number, owned in list(self._owned.items()):
+        for number, owned in list(self.owned.items()):
             if epochs.get(number) != owned.epoch:
-                self.tasks -= sum(line.tasks for line in self._owned.pop(number).lines.values())
+                self.tasks -= sum(line.tasks for line in self.owned.pop(number).lines.values())
                 self.ready = {turns: lines for turns, lines in self.ready.items() if turns[0] != number}
         self._changed = dict.fromkeys(filter(self.has, self._changed))
-        for number in sorted(epochs.keys() - self._owned.keys()):
-            self._owned[number] = OwnedLines(number, epochs[number])
+        for number in sorted(epochs.keys() - self.owned.keys()):
+            self.owned[number] = OwnedLines(number, epochs[number])
 
     @property
     def is_empty(self) -> bool:
         """Whether no line is in memory, and none is known to be in the store."""
-        return not any(owned.lines or owned.shelves for owned in self._owned.values())
+        return not any(owned.lines or owned.shelves for owned in self.owned.values())
 
     def has(self, line: ValueLine) -> bool:
-        owned = self._owned.get(line.partition)
+        owned = self.owned.get(line.partition)
         return owned is not None and owned.lines.get(line.number) is line
 
     # --- tasks come -------------------------------------------------------------------------------------------
@@ -115,7 +110,7 @@ class ValueLines:
         self._is_used = True
         self.entered += piece.count
         piece.enter(SliceState.IN_LINE)
-        owned, places = self._owned[piece.partition], self._ledger.values.places
+        owned, places = self.owned[piece.partition], self._ledger.values.places
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         placed, at = [], 0
         for (key, place), same in groupby(zip(keys, map(places.get, piece.ids), strict=True)):
@@ -150,10 +145,14 @@ class ValueLines:
         line.is_leaving = False
         self._changed[line] = None
 
+    def touch(self, line: ValueLine) -> None:
+        """Like ``wake``, but a line that is leaving the memory still does."""
+        self._changed[line] = None
+
     def take_all(self) -> list[TaskSlice]:
         """Takes out all tasks, because the rules may have changed. The caller must sort them again at once."""
         pieces = self.pieces()
-        for owned in self._owned.values():
+        for owned in self.owned.values():
             for line in owned.lines.values():
                 line.entries, line.tasks = [], 0
         self.tasks = 0
@@ -165,24 +164,24 @@ class ValueLines:
     def freed(self, keys: Iterable[bytes] | None) -> None:
         """These values may have a free place now; None: any value."""
         if keys is None:
-            self.look_again(self._owned)
+            self.look_again(self.owned)
             return
         numbers = list(map(when_admitted, keys))
         self.wake_lines(numbers)
-        for owned in self._owned.values():
+        for owned in self.owned.values():
             for number in numbers if owned.shelves else ():
                 if (shelf := owned.shelves.get(shelf_of(number))) is not None and shelf.is_noted(number):
                     self.wake(self._line(owned, number))
 
     def wake_lines(self, numbers: Collection[int]) -> None:
-        for owned in self._owned.values() if numbers else ():
+        for owned in self.owned.values() if numbers else ():
             for line in filter(None, map(owned.lines.get, numbers)) if owned.lines else ():
                 if not (line.is_asking or line.is_ready):  # else it is examined after its turn
                     self.wake(line)
 
     def look_again(self, partitions: Iterable[int]) -> None:
         """Looks at all lines of these partitions, in memory and in the store."""
-        for owned in filter(None, map(self._owned.get, partitions)):
+        for owned in filter(None, map(self.owned.get, partitions)):
             for shelf in owned.shelves.values():
                 shelf.is_due = True
             for line in owned.lines.values():
@@ -209,13 +208,13 @@ class ValueLines:
         """Decides for each line that has changed whether it asks for places, needs a load, or goes to the store."""
         changed, self._changed = self._changed, {}
         for line in changed:
-            owned = self._owned[line.partition]
+            owned = self.owned[line.partition]
             if line.is_leaving:
                 self._forget_if_done(owned, line)
             elif not (line.is_ready or line.is_asking or self._goes_on(owned, line)):
                 self._leave(owned, line)
             elif line.entries:
-                self._cut(line, self._kept(line))
+                self._cut(line, self.kept_tasks(line))
             elif line.known_to == ALL:
                 self._forget_if_done(owned, line)
 
@@ -223,7 +222,7 @@ class ValueLines:
         """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
         head = line.head
         if head is not None and not self.free(head):
-            if self._holders_behind(line):
+            if self.holders_behind(line):
                 owned.wanted[line.number] = line
                 return True
             has_room = self.tasks <= self._settings.tasks_max and not self._lacks_bytes(head.piece)
@@ -239,7 +238,7 @@ class ValueLines:
             owned.wanted[line.number] = line
         return True
 
-    def _holders_behind(self, line: ValueLine) -> tuple[int, ...]:
+    def holders_behind(self, line: ValueLine) -> tuple[int, ...]:
         """Returns the offsets of tasks that block the line, and may stand further back in it. That happens if a
         retry or a delayed task has joined the line in front of them."""
         if line.has_searched or line.known_to == ALL or (head := line.head) is None:
@@ -254,7 +253,7 @@ class ValueLines:
             turns[2]
             and self._lacks_bytes(line.entries[0].piece)
             and self._may_store
-            and self._is_busy(*turns[:2])
+            and self.is_busy(*turns[:2])
         ):
             shelf = self._shelf(owned, line.number)
             shelf.heavy.add(turns[1])
@@ -268,7 +267,7 @@ class ValueLines:
         shelf.is_due |= is_crowded
         return is_crowded
 
-    def _is_busy(self, partition: int, handler: str) -> bool:
+    def is_busy(self, partition: int, handler: str) -> bool:
         """Whether tasks wait for their turn or for a worker. If none does, even a large one must come in."""
         return bool(
             self.ready.get((partition, handler, True)) or self._ledger.values.unclaimed[partition, handler]
@@ -277,7 +276,7 @@ class ValueLines:
     def _lacks_bytes(self, piece: TaskSlice) -> bool:
         return piece.weight > 0 and not self._bodies.wants(line_name(piece.batch), piece.partition)
 
-    def _kept(self, line: ValueLine) -> int:
+    def kept_tasks(self, line: ValueLine) -> int:
         """Returns how many tasks the line may keep in memory."""
         settings = self._settings
         if line.entries and line.entries[0].piece.weight and self._bodies.free < self._bodies.total:
@@ -302,7 +301,7 @@ class ValueLines:
     @property
     def waits_for_loads(self) -> bool:
         """Whether reading must pause. A new line cannot go to the store before it has asked what waits there."""
-        most, owned = self._settings.ready_max, self._owned.values()
+        most, owned = self._settings.ready_max, self.owned.values()
         if self.tasks <= most or sum([len(each.wanted) for each in owned]) <= most:
             return False
         return (
@@ -340,6 +339,11 @@ class ValueLines:
             owned.shelves[first] = ValueShelf(first, owned.is_known and is_new, round_ms)
         return owned.shelves[first]
 
+    def look(self) -> None:
+        self.examine()
+        if self.now_ms >= self._idle_look_ms and self._may_store:
+            self._leave_idle()
+
     def _leave_idle(self) -> None:
         """Stores lines that make no progress, because their tasks hold back the position of the partition."""
         idle_ms = self._settings.idle_ms
@@ -350,12 +354,12 @@ class ValueLines:
             while lines and lines[0].active_ms < self.now_ms - (1 if is_heavy else READY_IDLE) * idle_ms:
                 line = lines.popleft()
                 line.is_ready = False
-                shelf = self._shelf(self._owned[line.partition], line.number)
+                shelf = self._shelf(self.owned[line.partition], line.number)
                 shelf.is_due = True
-                self._leave(self._owned[line.partition], line)
+                self._leave(self.owned[line.partition], line)
             if not lines:
                 del self.ready[turns]
-        for owned in self._owned.values():
+        for owned in self.owned.values():
             for line in [line for line in owned.lines.values() if line.active_ms < self.now_ms - idle_ms]:
                 if (
                     not (line.is_ready or line.is_asking or line.number in owned.wanted)
@@ -370,7 +374,7 @@ class ValueLines:
 
     def found(self, partition: int, number: int | None) -> None:
         """The store has a row with this number. None: each shelf that has rows was named."""
-        owned = self._owned[partition]
+        owned = self.owned[partition]
         if number is None:
             owned.is_known = True
         else:
@@ -382,99 +386,19 @@ class ValueLines:
         """A former owner has stored these tasks, perhaps after we asked the store. We skip them in the log as
         second copies, so their lines must load them before any later task."""
         for row in rows:
-            if waits_for_value(row.due_ms) and (owned := self._owned.get(row.partition)) is not None:
+            if waits_for_value(row.due_ms) and (owned := self.owned.get(row.partition)) is not None:
                 self._is_used = True
                 line = self._line(owned, row.line)
                 line.missed(row.offset)
                 self.wake(line)
 
     def written(self, piece: TaskSlice, number: int) -> None:
-        line = self._owned[piece.partition].lines[number]
+        line = self.owned[piece.partition].lines[number]
         line.written(piece.offset)
-        self._changed[line] = None
-
-    def loads(self, may_load: bool) -> Iterator[LoadLines]:
-        """Yields what to ask the store for now: one load at a time for each partition."""
-        self.examine()
-        if self.now_ms >= self._idle_look_ms and self._may_store:
-            self._leave_idle()
-        for owned in self._owned.values() if may_load else ():
-            if owned.is_loading or not (owned.wanted or owned.shelves):
-                continue
-            lines = list(islice(owned.wanted.values(), 2 * self._settings.sweep_rows))
-            wanted = [each for line in lines if (each := self._wanted(owned, line)) is not None]
-            sweep = None if owned.wanted else self._sweep(owned)
-            if wanted or sweep:
-                owned.is_loading = True
-                wanted.sort(key=lambda each: each.number)
-                yield LoadLines(owned.partition, owned.epoch, tuple(wanted), self._settings.sweep_rows, sweep)
-
-    def _wanted(self, owned: OwnedLines, line: ValueLine) -> LineWanted | None:
-        del owned.wanted[line.number]
-        holders = self._holders_behind(line)
-        if line.known_to == ALL or not line.begin_load():
-            return None  # it is examined again when the write or the load is done
-        line.has_searched |= bool(holders)
-        if line.known_to == UNKNOWN:
-            return LineWanted(line.number, 0, min(FIRST_LOAD_TASKS, self._kept(line)), (), line.is_swept)
-        return LineWanted(line.number, line.known_to, self._kept(line), holders)
-
-    def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
-        if self._partitions.is_paused(owned.partition):
-            return None
-        for first, shelf in owned.shelves.items():
-            if not shelf.wants_sweep(self.now_ms):
-                continue
-            most = self._settings.ready_max
-            shelf.crowded = {
-                name
-                for name in shelf.crowded
-                if len(self.ready.get((owned.partition, name, True), ())) >= most
-            }
-            if shelf.crowded or any(self._is_busy(owned.partition, name) for name in shelf.heavy):
-                if self.now_ms < self._crowded_sweep_ms:
-                    continue
-                self._crowded_sweep_ms = self.now_ms + CROWDED_SWEEP_MS
-            shelf.heavy.clear()
-            owned.shelves[first] = owned.shelves.pop(first)  # the shelves take turns
-            return shelf.next_numbers()
-        return None
-
-    def loaded(self, event: LinesLoaded) -> list[DueEntry]:
-        """Returns the tasks that were fetched. The caller must sort them at once, so that they enter their
-        lines."""
-        load, owned = event.load, self._owned.get(event.load.partition)
-        if owned is None or owned.epoch != load.epoch or self.store is None:
-            return []
-        owned.is_loading = False
-        for wanted, end in zip(load.lines, event.ends, strict=True):
-            line = owned.lines[wanted.number]
-            line.loaded(end)
-            self._changed[line] = None
-        found = self.store.take_in_hand(event.found, load.epoch)
-        if load.sweep is not None:
-            self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self.store)
-        return found
-
-    def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[Delayed, ...], store: Delays) -> None:
-        lines = 0
-        for number, same in groupby(rows, lambda row: row.line):
-            lines += 1
-            if (line := owned.lines.get(number)) is None:
-                line = owned.lines[number] = ValueLine(
-                    owned.partition, number, UNKNOWN, self.now_ms, is_swept=True
-                )
-            # A write of the partition's former owner may have reached the store late.
-            for row in store.not_in_hand(same):
-                line.missed(row.offset)
-            self.wake(line)
-        is_cut = len(rows) >= self._settings.sweep_rows and rows[-1].line + 2 <= shelf.last
-        shelf.swept(lines, rows[-1].line + 2 if is_cut else None, self.now_ms, self._settings.sweep_ms)
-        if not lines and shelf.is_empty and owned.is_known:
-            del owned.shelves[shelf.first]
+        self.touch(line)
 
     # --- what people see --------------------------------------------------------------------------------------
 
     def pieces(self) -> list[TaskSlice]:
-        lines = (line for owned in self._owned.values() for line in owned.lines.values())
+        lines = (line for owned in self.owned.values() for line in owned.lines.values())
         return [entry.piece for line in lines for entry in line.entries]
