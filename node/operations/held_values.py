@@ -101,6 +101,9 @@ def _cause(ledger: Ledger, place: ValuePlace, old_ms: int, for_people: int) -> s
     """Returns "" if the task is in nobody's way. ``for_people``: how many dead letters and held suspects there
     are."""
     rule = place.rule
+    if rule.unique and place.merge and not place.was_claimed:
+        # If the log has lost the task, it never starts, and takes all later submits with it.
+        return "long_first" if place.since_ms < old_ms and not ledger.values.wait_ms(place) else ""
     if rule.merges and not (place.was_claimed and (place.is_open or rule.at_once)):
         return ""  # it has not started, or later submits have a run of their own
     if for_people and place.was_claimed and not place.is_running:

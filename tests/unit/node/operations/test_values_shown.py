@@ -10,8 +10,10 @@ import pytest
 from oncekeeper import App, InDoubt, current_task
 from oncekeeper.chaos.testing.memory_cluster import InMemoryCluster
 from oncekeeper.chaos.testing.schedules import _Node
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.ids import Ids, id_text
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TaskFailed
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.history import model
 from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.http.tasks import for_submitter, view
@@ -19,6 +21,7 @@ from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
 from oncekeeper.node.operations.oldest import _of_lines, by_queue
 from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.value_of_task import rule_text
+from oncekeeper.raft.ledger.commands import Admit
 from oncekeeper.raft.ledger.value_table import ValueTable
 
 app = App("shown", retries=0)
@@ -51,6 +54,10 @@ def export(tenant: str) -> None: ...
 @app.task(per="doc", debounce="1m", keep_result=True, on_doubt="hold")
 def save(doc: int, text: str) -> str:
     return act(text)
+
+
+@app.task(unique="waiting", on_doubt="rerun")
+def refresh(page: int) -> None: ...
 
 
 @app.task(on_doubt="rerun")
@@ -198,6 +205,19 @@ def test_a_long_retry_is_named_only_if_tasks_wait_behind_it_and_these_count_as_o
     world = cluster._world
     heads, _ = _of_lines(world.log, [0, 1], 0, [])
     assert by_queue(world.ledger, heads, cluster.wall_ms) == {"default": submitted_ms}
+
+
+def test_a_unique_task_that_the_log_has_lost_is_named_when_it_takes_submits_with_it(
+    cluster: InMemoryCluster,
+) -> None:
+    cluster.run()
+    lost, rule, name = b"l" * 16, parse_rule(refresh.handler.per), refresh.handler.name
+    (key,) = value_keys(rule, name, [b'{"page":1}'])
+    cluster._world.propose((Admit(Ids(keys=(lost,)), name, rule, key, 0, (0,)),))
+    refresh.options(key="behind").submit(1)
+    cluster.advance(LONG_STALLS * STALL_MS / 1000 + 1)
+    ((cause, _, detail),) = held(cluster)
+    assert (cause, id_text(lost) in detail) == ("long_first", True)
 
 
 def test_a_rule_is_listed_in_words() -> None:
