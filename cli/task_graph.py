@@ -54,7 +54,7 @@ def graph_lines(graph: dict[str, Any]) -> Iterator[str]:
         if at not in drawn:
             yield from draw(at, "", "")
     if len(boxes) == 1 and not graph["gaps"]:
-        yield "It waits for no task, none waits for it, and it has submitted none."
+        yield "It is in no chain or group, and it has submitted none."
     yield from (f"May be incomplete: {one_line(gap)}" for gap in graph["gaps"])
 
 

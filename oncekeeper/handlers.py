@@ -538,7 +538,9 @@ def _duration_ms(field: str, given: Duration, low_ms: int, high_ms: int) -> int:
     except ValueError:
         raise ValueError(f"{field}={given!r} {DURATION_RULE}") from None
     if not low_ms <= ms <= high_ms:
-        raise ValueError(f"{field}={given!r} must be from {low_ms / 1000:g} to {high_ms / 1000:g} seconds")
+        raise ValueError(
+            f"{field}={given!r} must be from {low_ms / 1000:.12g} to {high_ms / 1000:.12g} seconds"
+        )
     return ms
 
 

@@ -183,7 +183,11 @@ def _dead(facts: Facts) -> Iterator[str]:
     remedy = "To run it again"
     if "is not registered" in error:
         remedy = "If the handler is new, load it with `oncekeeper cluster restart`. Then"
-    yield f"{remedy}: oncekeeper task retry {id_text(facts.id)}"
+    name = id_text(facts.id)
+    if facts.value is not None and facts.value.holds:
+        yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
+    else:
+        yield f"{remedy}: oncekeeper task retry {name}"
 
 
 def _final_error(facts: Facts) -> str:

@@ -42,6 +42,8 @@ def after_texts(after: Ids) -> list[str]:
 
 def parse_after(texts: Sequence[str]) -> Ids:
     """The inverse of ``after_texts``. Raises ValueError."""
+    if any("." in text.removesuffix(WITH_CHILDREN) for text in texts):
+        raise ValueError(f"only {WITH_CHILDREN} may follow an id, as in 17{WITH_CHILDREN}")
     parents = [text.removesuffix(WITH_CHILDREN) for text in texts if text.endswith(WITH_CHILDREN)]
     if not parents:
         return parse_runs(texts)

@@ -120,6 +120,12 @@ async def test_of_a_close_and_a_retry_at_once_only_the_first_in_the_ledger_count
     assert (node.ledger.describe(1).state, in_log(node)) == expected
 
 
+async def test_the_refusal_to_cancel_a_dead_letter_says_what_to_do(node: FakeNode, call: Caller) -> None:
+    die(node)
+    answer = (await call.post("/v1/tasks/cancel", {"ids": ["1"]})).body
+    assert answer["refused"][0]["error"].endswith("to give it up for good, close it")
+
+
 async def test_only_dead_letters_are_closed(node: FakeNode, call: Caller) -> None:
     die(node)
     session = node.join("n3")

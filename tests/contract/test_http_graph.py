@@ -86,7 +86,7 @@ async def test_a_group_without_relations_of_its_own_names_its_handlers(node: Fak
     put(node, "two", 51, 50)
     assert await drawn(call, 7) == [
         "7 one: waiting  ← this task",
-        "It waits for no task, none waits for it, and it has submitted none.",
+        "It is in no chain or group, and it has submitted none.",
     ]
     put(node, "join", 101, after=Ids(((1, 100), (999, 1))))
     assert [(box["count"], box["handlers"]) for box in (await graph_of(call, 7))["boxes"]][:2] == [

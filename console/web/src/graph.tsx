@@ -60,7 +60,7 @@ export function TaskGraph({ id, state }: { id: string; state: string }) {
   const graph = asked.value;
   if (!graph) return <Trouble text={asked.error && `Linked tasks are unknown: ${asked.error}`} />;
   const isAlone = graph.boxes.length < 2;
-  const alone = graph.gaps.length ? "None found, but the search was incomplete." : "None: it waits for no task, none waits for it, and it has submitted none.";
+  const alone = graph.gaps.length ? "None found, but the search was incomplete." : "None: it is in no chain or group, and it has submitted none.";
   const legend = (
     <span class="legend soft" aria-hidden="true">
       {graph.lines.some((line) => line.kind === "after") && <span class="after">then</span>}

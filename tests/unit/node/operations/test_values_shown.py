@@ -166,6 +166,13 @@ def test_why_names_the_dead_letter_that_blocks_a_dependent(cluster: InMemoryClus
     )
 
 
+def test_only_a_dead_letter_that_holds_back_its_value_offers_to_close_it(cluster: InMemoryCluster) -> None:
+    holding, other = book.submit(7, "fail"), save.submit(1, "fail")
+    cluster.run_until_idle()
+    assert summary(cluster.describe(holding))[-1].endswith(f"`oncekeeper task close {holding.id}`.")
+    assert summary(cluster.describe(other))[-1].endswith(f"oncekeeper task retry {other.id}")
+
+
 def test_a_debounced_task_waits_behind_the_run_that_is_in_doubt(cluster: InMemoryCluster) -> None:
     doubted = save.submit(1, "doubt")
     cluster.advance("2m")

@@ -172,6 +172,7 @@ BAD: list[tuple[dict[str, Any], str, str]] = [
     ({"priority": "high"}, "priority", "expected int"),
     ({"after": ["x"]}, "after", "must be decimal digits"),
     ({"after": ["9-"]}, "after", "must be decimal digits"),
+    ({"after": ["9.children"]}, "after", "as in 17.with_children"),
     ({"after": ["7"], "if_fails": "retry"}, "if_fails", "must be one of wait, cancel, run"),
     ({"ttr_ms": -1}, "ttr_ms", f"from 0 (the handler's own) to {TTR_MS_MAX}, not -1"),
     ({"ttr_ms": TTR_MS_MAX + 1}, "ttr_ms", "not 604800001"),
