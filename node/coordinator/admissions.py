@@ -41,6 +41,12 @@ class Admitting(msgspec.Struct):
     is_claimed: bool = False
     """Whether the same proposal claims them."""
 
+    @property
+    def goes_first(self) -> bool:
+        """Whether it stands before the claims of its proposal. Unique tasks do, so that they are still merged into
+        a task that the proposal claims."""
+        return self.is_claimed or bool(self.rule.unique)
+
     def pieces(self) -> list[TaskSlice]:
         return [entry.piece for _, entry in self.entries]
 

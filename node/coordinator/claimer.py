@@ -122,7 +122,7 @@ class Claimer:
             )
             claims += self._claims_at_once(admits)
             ticket.admits = admits
-            commands += [each.command(self._state.wall_ms) for each in admits if each.is_claimed]
+            commands += [each.command(self._state.wall_ms) for each in admits if each.goes_first]
             for claiming in claims:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
@@ -131,7 +131,7 @@ class Claimer:
                 )
                 ticket.claims.append(claiming)
             # After the claims, or a debounced task that is due could be replaced again and again.
-            commands += [each.command(self._state.wall_ms) for each in admits if not each.is_claimed]
+            commands += [each.command(self._state.wall_ms) for each in admits if not each.goes_first]
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
@@ -234,14 +234,16 @@ class Claimer:
             next(rest)
             for piece in pieces:  # the answer does not matter: the ledger's state is read again
                 self._intake.back(piece)
-        for admitting in ticket.admits:
+        early = [(admitting, next(rest)) for admitting in ticket.admits if admitting.goes_first]
+        for admitting, answer in early:
             if admitting.is_claimed:  # the answer to the claim says what happens with the tasks
-                self._state.admissions.ended(admitting, next(rest), self._state.now_ms)
+                self._state.admissions.ended(admitting, answer, self._state.now_ms)
         for claiming in ticket.claims:
             self._claim_answered(ticket.session, claiming, next(rest))
-        for admitting in ticket.admits:
+        late = [(admitting, next(rest)) for admitting in ticket.admits if not admitting.goes_first]
+        for admitting, answer in (*early, *late):
             if not admitting.is_claimed:
-                self._admit_answered(admitting, next(rest))
+                self._admit_answered(admitting, answer)
         if ticket.declares:
             self._gate.declared()
 

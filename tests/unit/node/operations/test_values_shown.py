@@ -173,6 +173,19 @@ def test_only_a_dead_letter_that_holds_back_its_value_offers_to_close_it(cluster
     assert summary(cluster.describe(other))[-1].endswith(f"oncekeeper task retry {other.id}")
 
 
+def test_unique_tasks_that_were_read_before_the_claim_share_its_run(cluster: InMemoryCluster) -> None:
+    tasks = [
+        refresh.submit(1),
+        refresh.options(key="second").submit(1),
+        *refresh.submit_many([{"page": 1}] * 2),
+    ]
+    cluster.run_until_idle()
+    assert [(each.status(), cluster.runs(each)) for each in tasks] == [
+        ("executed", 1),
+        *[("executed", 0)] * 3,
+    ]
+
+
 def test_a_debounced_task_waits_behind_the_run_that_is_in_doubt(cluster: InMemoryCluster) -> None:
     doubted = save.submit(1, "doubt")
     cluster.advance("2m")
