@@ -50,7 +50,7 @@ FIRST = {
     "failed-handler-submits": 1,
     "failed-sync-forgiven": 1,
     "forgets-before-the-settlement": 1,
-    "handler-submits-again": 31,
+    "handler-submits-again": 50,
     "held-is-granted": 1,
     "late-work-is-taken": 1,
     "learner-counts": 3,
