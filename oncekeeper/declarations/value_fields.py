@@ -130,7 +130,7 @@ def _check_value(kind: kinds.Type, name: str) -> None:
         return
     if isinstance(kind, _RECORDS) or is_model(cls or object):
         raise ValueError(
-            f"a whole {getattr(cls, '__name__', '')} cannot be a value: name a field, as in {name}.id"
+            f"a whole {getattr(cls, '__name__', '')} cannot be a value: name one of its fields: {name}.FIELD"
         )
     if isinstance(kind, kinds.CustomType):
         return  # a type of pydantic, such as EmailStr

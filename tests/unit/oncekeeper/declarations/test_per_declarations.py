@@ -111,7 +111,7 @@ def test_without_per_all_arguments_are_the_value_and_limits_are_the_handlers():
         ({"per": "at", "concurrency": 1}, "a datetime cannot be a value"),
         ({"per": "tags", "concurrency": 1}, "a list cannot be a value: name a text,"),
         ({"per": "extra", "concurrency": 1}, "a dict cannot be a value"),
-        ({"per": "order", "concurrency": 1}, "a whole Order cannot be a value: name a field"),
+        ({"per": "order", "concurrency": 1}, "a whole Order cannot be a value: name one of its fields"),
         ({"per": "model", "concurrency": 1}, "a whole Model cannot be a value"),
         ({"per": "model.deep", "concurrency": 1}, "has an AliasPath"),
         ({"per": "tenant,plan", "concurrency": 1}, "or be a tuple of these"),
