@@ -36,7 +36,7 @@ class LatePostponer(Postponer):
             )
         while not (found := [each for each in self.forwarded if each in ours]):
             await asyncio.sleep(0.0005)
-        self.answer = await self._reschedule(found[0], self._now_ms() + 3000)
+        self.answer = await self.reschedule(found[0], self._now_ms() + 3000)
 
 
 @pytest.mark.parametrize("is_appended", [True, False])

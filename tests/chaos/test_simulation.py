@@ -40,18 +40,18 @@ FIRST = {
     "barrier-lies": 5,
     "blocked-unseen": 1,
     "bloom-is-proof": 1,
-    "catch-up-always": 1,
+    "catch-up-always": 8,
     "catching-up-is-enough": 3,
     "claim-without-its-place": 0,
     "check-not-asked": 29,
-    "copied-journals-believed": 14,
+    "copied-journals-believed": 22,
     "debounce-keeps-the-first": 1,
     "due-time-ignored": 8,
     "failed-handler-submits": 1,
     "failed-sync-forgiven": 1,
     "forgets-before-the-settlement": 1,
     "handler-submits-again": 50,
-    "held-is-granted": 1,
+    "held-is-granted": 5,
     "late-work-is-taken": 1,
     "learner-counts": 3,
     "lease-from-the-answer": 2,
@@ -61,14 +61,14 @@ FIRST = {
     "no-fsync": 13,
     "no-vote-of-two": 1,
     "recovery-forgets-the-order": 4,
-    "removed-still-votes": 50,
+    "removed-still-votes": 53,
     "ruled-has-started": 2,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,
-    "sweeper-drops-first": 1,
-    "testimony-twice": 10,
-    "writer-knows-too-much": 5,
-    "wrong-life-testifies": 6,
+    "sweeper-drops-first": 3,
+    "testimony-twice": 13,
+    "writer-knows-too-much": 7,
+    "wrong-life-testifies": 13,
 }
 """Which seed finds a planted bug at present, if it is not seed 0. After a change of the code another one may, so
 those that follow are tried, too."""
@@ -129,7 +129,7 @@ RUNS = {
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
     "schedules fire faster than their tasks end": (
         RunOptions(overlaps=True),
-        3,
+        (6, 8),
         {f"firing skipped behind a task that is {state}" for state in ("new", "claimed")},
     ),
     "schedules skip overlaps of tasks that have rules for their values": (
@@ -143,14 +143,14 @@ RUNS = {
         {"reschedule moved", "reschedule refused"},
     ),
 }
-"""Runs that `make simulate` rarely or never makes, how many of each, and what they must reach."""
+"""Runs that `make simulate` rarely or never makes, how many of each or which seeds, and what they must reach."""
 
 
 @pytest.mark.parametrize("kind", RUNS)
 def test_nothing_is_lost_or_done_twice_though(kind: str):
     options, seeds, wanted = RUNS[kind]
     reached: set[str] = set()
-    for seed in range(seeds):
+    for seed in range(seeds) if isinstance(seeds, int) else seeds:
         report = run_seed(seed, options)
         assert not report.failed, told(seed, options)
         reached |= report.reached

@@ -105,7 +105,7 @@ def test_the_keyboard_follows_the_picture_of_a_chain_both_ways(shop: Shop, page:
     expect(own).to_contain_text("shop.charge")
     visit(page, f"task/{shop.tasks['dead']}")
     expect(boxes.locator(".state")).to_have_text(["dead letter", "blocked"])
-    assert "none waits for it" in visit(page, f"task/{shop.tasks['delayed']}")
+    assert "it is in no chain or group" in visit(page, f"task/{shop.tasks['delayed']}")
 
 
 def test_a_running_task_shows_its_attempt_its_progress_and_its_newest_output(shop: Shop, page: Page) -> None:
