@@ -166,7 +166,9 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
 
 def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed():
     seeds = [3, 41]  # the second one has remote workers
-    here = [run_seed(seed).digest for seed in seeds] + [run_seed(1, RunOptions(members=True)).digest]
+    reports = [run_seed(seed) for seed in seeds] + [run_seed(1, RunOptions(members=True))]
+    assert [report.violations for report in reports] == [[], [], []]  # a violation ends a run early
+    here = [report.digest for report in reports]
     script = (
         "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
         "from oncekeeper.chaos.simulation.world import RunOptions\n"
