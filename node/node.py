@@ -38,6 +38,7 @@ from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.effects.wake_pacer import WakePacer
+from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.history.model import recorded
 from oncekeeper.node.leader.jobs import LeaderJobs
 from oncekeeper.node.operations.served_queues import unknown_queue
@@ -114,9 +115,11 @@ class Node:
         )
         self.recorder = parts.recorder
         self.counts = parts.counts
-        self.proposer = Proposer(self.replica, parts.proposer_name, self.recorder, self.counts.proposals)
+        name, wall_ms = parts.proposer_name, self.clock.wall_ms
+        self._entry_times = EntryTimes(wall_ms)
+        self.proposer = Proposer(self.replica, name, wall_ms, self.recorder, self.counts.proposals)
         # People's requests have a proposer of their own. Otherwise heartbeats and claims would wait behind them.
-        self.requests = Proposer(self.replica, parts.proposer_name ^ 1, self.recorder)
+        self.requests = Proposer(self.replica, name ^ 1, wall_ms, self.recorder)
         self.coordinator = Coordinator(
             cast(Ledger, UnseenTasks(self.ledger)) if config.claims_unseen else self.ledger,
             CoordinatorSettings(
@@ -581,8 +584,9 @@ class Node:
         if result.answers and isinstance(result.answers[0], Renewed | Joined):
             self.jobs.silent.heard()
             asyncio.get_running_loop().call_soon(self._assignment.look)
+        at_ms = self._entry_times.of(result.proposal)
         if result.events:
-            events = recorded(result, self.clock.wall_ms())
+            events = recorded(result, at_ms)
             if events:
                 self.records.add_events(events)
                 self.counts.decided(events)

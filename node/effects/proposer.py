@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from typing import assert_never
 
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
@@ -75,7 +76,12 @@ class Window:
 
 class Proposer:
     def __init__(
-        self, replica: Replica, name: int, recorder: Recorder | None = None, took: Histogram | None = None
+        self,
+        replica: Replica,
+        name: int,
+        wall_ms: Callable[[], int],
+        recorder: Recorder | None = None,
+        took: Histogram | None = None,
     ) -> None:
         """``name``: 64 random bits, new at each start. Under an old name, the ledger would take new proposals for
         repeated ones. ``recorder`` records every proposal and its answers. ``took`` counts how long they took."""
@@ -83,6 +89,7 @@ class Proposer:
         self._recorder = recorder or NoRecorder()
         self._took = took or Histogram()
         self._name = name
+        self._wall_ms = wall_ms
         self._window = Window()
 
     @property
@@ -123,7 +130,7 @@ class Proposer:
                 raise Unavailable(
                     f"the ledger could not be asked within {timeout_ms} ms: too many requests wait for its answers"
                 ) from None
-            payload = encode_proposal(Proposal(self._name, sequence, commands))
+            payload = encode_proposal(Proposal(self._name, sequence, commands, self._wall_ms()))
             try:
                 effects = await self._ask(payload, kind, deadline, timeout_ms)
             finally:

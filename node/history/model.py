@@ -131,7 +131,7 @@ class RecordedEvent(msgspec.Struct, frozen=True):
     number: int
     kind: EventKind
     ids: Ids
-    at_ms: int  # epoch, of the node that recorded it
+    at_ms: int  # epoch (entry_times.py)
     fence: int = 0
     node: str = ""  # the node whose claim the event is about
     incarnation: int = 0

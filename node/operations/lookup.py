@@ -372,7 +372,7 @@ def _united(histories: Sequence[TaskHistory]) -> tuple[tuple[Attempt, ...], tupl
     for event in (e for h in histories for e in h.events):
         place = (event.index, event.number)
         known = events.get(place)
-        # A node that was down applies a decision later, so the earliest time is the nearest to the true one.
+        # An older program notes when it applies a decision, so the earliest time is the nearest to the true one.
         if known is None or event.at_ms < known.at_ms:
             events[place] = event
     return tuple(attempts[key] for key in sorted(attempts)), tuple(events[key] for key in sorted(events))

@@ -442,6 +442,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # from 1, without gaps
     commands: tuple[Command, ...]
+    wall_ms: int = 0  # by the proposer's clock; 0 from older programs. No rule reads it, only the history
 
 
 # --- answers --------------------------------------------------------------------------------------------------

@@ -54,5 +54,5 @@ async def test_a_change_that_fails_names_the_recovery_only_if_most_nodes_are_awa
         status=lambda: SimpleNamespace(node_id="n1", links={"n2": is_linked, "n3": False}),
     )
     with pytest.raises((Unavailable, OutcomeUnknown)) as raised:
-        await Proposer(cast(Any, replica), 1).propose((AllocateIds(1),), 10)
+        await Proposer(cast(Any, replica), 1, lambda: 1).propose((AllocateIds(1),), 10)
     assert (COMMAND in str(raised.value)) != is_linked

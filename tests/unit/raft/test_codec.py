@@ -44,7 +44,9 @@ def test_a_batch_of_neighbours_travels_in_a_few_bytes() -> None:
 
 
 def test_the_bytes_of_version_1_are_what_they_were() -> None:
-    assert encode_proposal(Proposal(5, 6, (Leave(7),))).hex() == "0193050691" + "92a14c07"
+    assert decode_proposal(bytes.fromhex("0193050691" + "92a14c07")) == Proposal(5, 6, (Leave(7),))
+    # Older programs ignore the time at the end.
+    assert encode_proposal(Proposal(5, 6, (Leave(7),), 8)).hex() == "0194050691" + "92a14c07" + "08"
     # A heartbeat as programs wrote it before there were versions of the ledger.
     assert decode_proposal(bytes.fromhex("0193050691" + "92a14807")).commands == (Heartbeat(7),)
 

@@ -36,7 +36,7 @@ class Replica:
 
 
 def proposer(replica: Replica) -> Proposer:
-    return Proposer(cast(Any, replica), 7)
+    return Proposer(cast(Any, replica), 7, lambda: 1)
 
 
 async def test_hundreds_of_requests_whose_first_answers_are_lost_all_get_their_answers() -> None:

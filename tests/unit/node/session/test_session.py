@@ -85,7 +85,7 @@ def keeper(replica: Replica) -> SessionKeeper:
     config = SimpleNamespace(session_timeout_ms=4000, fence_margin_ms=1000, heartbeat_ms=0, **node)
     session = SessionKeeper(
         cast(NodeConfig, config),
-        Proposer(cast(Any, replica), 1),
+        Proposer(cast(Any, replica), 1, lambda: 1),
         cast(Clock, SimpleNamespace(lease_ms=lambda: 1)),
         lambda _: 1,
         heartbeat=Heartbeat,
@@ -104,8 +104,8 @@ async def test_a_session_is_closed_where_a_majority_is_linked() -> None:
 
 
 def test_an_observer_leaves_through_a_majority_of_voters() -> None:
-    assert Proposer(cast(Any, Replica(True, True, False, votes=False)), 1).reaches_majority
-    assert not Proposer(cast(Any, Replica(True, False, votes=False)), 1).reaches_majority
+    assert Proposer(cast(Any, Replica(True, True, False, votes=False)), 1, int).reaches_majority
+    assert not Proposer(cast(Any, Replica(True, False, votes=False)), 1, int).reaches_majority
 
 
 @pytest.mark.parametrize(
