@@ -15,9 +15,10 @@ from oncekeeper.message.flows import after_texts
 from oncekeeper.node.coordinator.dependents import look_before
 from oncekeeper.node.coordinator.flow_walk import Flow, FlowState, FlowWalk, before_as_walked
 from oncekeeper.node.coordinator.flows import flow_of
+from oncekeeper.node.operations.limits_of_task import limit_in_the_way
 from oncekeeper.node.operations.lookup import ended_by, state_of
+from oncekeeper.node.operations.task_facts import Awaited, Facts, LogEntryRef, lead_of, with_lead
 from oncekeeper.node.operations.value_of_task import debounced_until, value_of
-from oncekeeper.node.operations.why import Awaited, Facts, LogEntryRef, lead_of, limit_in_the_way, with_lead
 from oncekeeper.raft.ledger.commands import Outcome
 
 Known = Handle[Any] | TaskId | str

@@ -35,7 +35,8 @@ from oncekeeper.handle import Handle
 from oncekeeper.handlers import Handler
 from oncekeeper.message.times import Duration, duration_ms
 from oncekeeper.node.operations.lookup import state_of
-from oncekeeper.node.operations.why import Facts, story
+from oncekeeper.node.operations.task_facts import Facts
+from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults

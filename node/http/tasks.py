@@ -27,6 +27,7 @@ from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
+from oncekeeper.node.operations.task_facts import Facts, LogEntryRef, closing
 from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.node.operations.value_of_task import ShownValue
@@ -117,7 +118,7 @@ class TaskAnswer(msgspec.Struct, kw_only=True):
     node: str | None
     due_in_ms: int
     held: bool
-    log: tuple[why.LogEntryRef, ...]
+    log: tuple[LogEntryRef, ...]
     aside: Parked | None
     attempts: list[AttemptRow]
     events: list[EventRow]
@@ -221,7 +222,7 @@ _OF_THE_RUN = (
 """The fields that a merged task takes from its lead."""
 
 
-def view(facts: why.Facts) -> TaskAnswer:
+def view(facts: Facts) -> TaskAnswer:
     own = _own_view(facts)
     if facts.lead is None:
         return own
@@ -231,12 +232,12 @@ def view(facts: why.Facts) -> TaskAnswer:
     return msgspec.structs.replace(own, merged_into=lead.id, **taken, **names)
 
 
-def _own_view(facts: why.Facts) -> TaskAnswer:
+def _own_view(facts: Facts) -> TaskAnswer:
     batch, standing = facts.batch, facts.standing
     # The history remembers the handler for longer than the log has the message.
     handler = facts.handler or next((attempt.handler for attempt in facts.attempts), None)
     failure = last_failure(facts.attempts) if facts.state != "executed" else None
-    running, closed = None, why.closing(facts)
+    running, closed = None, closing(facts)
     if facts.state == "running":
         running = RunningRow(standing.attempt, standing.fence, standing.node, when(facts.claimed_ms))
     waits_until_ms = {"waiting": facts.now_ms, "running": facts.claimed_ms}.get(facts.state, 0)
@@ -263,7 +264,7 @@ def _own_view(facts: why.Facts) -> TaskAnswer:
     )  # fmt: skip
 
 
-def _waited_ms(facts: why.Facts, until_ms: int, before: Sequence[Attempt]) -> int | None:
+def _waited_ms(facts: Facts, until_ms: int, before: Sequence[Attempt]) -> int | None:
     """``before``: the attempts that had ended by then."""
     # After a reschedule, the message may name a time that is later than the start.
     due_ms = facts.due_ms if facts.due_ms <= until_ms else 0
@@ -271,7 +272,7 @@ def _waited_ms(facts: why.Facts, until_ms: int, before: Sequence[Attempt]) -> in
     return max(0, until_ms - since_ms) if since_ms and until_ms else None
 
 
-def _attempt_row(facts: why.Facts, attempt: Attempt) -> AttemptRow:
+def _attempt_row(facts: Facts, attempt: Attempt) -> AttemptRow:
     before = [each for each in facts.attempts if each.fence < attempt.fence]
     return AttemptRow(
         attempt=attempt.attempt, fence=attempt.fence, node=attempt.node, claimed=when(attempt.claimed_ms),

@@ -27,7 +27,7 @@ from oncekeeper.node.operations.id_sets import ByIds, IdSet
 from oncekeeper.node.operations.lookup import gather, message_of, recorded_attempts, state_of
 from oncekeeper.node.operations.related_tasks import FoundRelations, Related, RelatedTasks, related_of
 from oncekeeper.node.operations.summary import shown_state
-from oncekeeper.node.operations.why import Facts
+from oncekeeper.node.operations.task_facts import Facts
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.parent import hides_parent

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.text.words import span_text, with_and
 
 
 class TaskLimit(msgspec.Struct, frozen=True):
@@ -27,3 +28,15 @@ def limits_of(ledger: Ledger, queue: str, handler: str) -> tuple[TaskLimit, ...]
         rate = rate_text(limit.starts, limit.window_ms) or None
         found.append(TaskLimit(scope.replace(":", " ", 1), rate, limit.running or None, not free, wait_ms))
     return tuple(found)
+
+
+def limit_in_the_way(ledger: Ledger, queue: str, handler: str) -> str:
+    """Returns a sentence about the limits that let no task of this queue and handler start now; "" if none does."""
+    full = []
+    for limit in limits_of(ledger, queue, handler):
+        if limit.next_in_ms:
+            wait = span_text(limit.next_in_ms)
+            full.append(f"the rate {limit.rate} of {limit.scope} allows the next start in {wait}")
+        elif limit.full:
+            full.append(f"{limit.scope} has concurrency {limit.concurrency}, and that many tasks are running")
+    return f"It waits for a limit: {with_and(full)}." if full else ""

@@ -25,12 +25,12 @@ from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
-from oncekeeper.node.operations import why
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
 from oncekeeper.node.operations.flow_states import before_now
-from oncekeeper.node.operations.limits_of_task import limits_of
+from oncekeeper.node.operations.limits_of_task import limit_in_the_way, limits_of
 from oncekeeper.node.operations.merged_tasks import acting_for, recorded_lead
 from oncekeeper.node.operations.served_queues import unserved_queues
+from oncekeeper.node.operations.task_facts import Awaited, Facts, LogEntryRef, lead_of, with_lead
 from oncekeeper.node.operations.value_of_task import debounced_until, value_of
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
@@ -178,18 +178,18 @@ def _recovery(log: TaskLog) -> tuple[int, int]:
     return (0, 0) if record is None else record.recovery_entries
 
 
-async def gather(node: NodeApi, task_id: TaskId) -> why.Facts:
+async def gather(node: NodeApi, task_id: TaskId) -> Facts:
     """Collects what all nodes know of a task. Raises ApiError 404 if no node knows the id."""
     facts = await _own_facts(node, task_id)
-    if (lead := why.lead_of(facts)) is None:
+    if (lead := lead_of(facts)) is None:
         return facts
     try:
-        return why.with_lead(facts, await _own_facts(node, lead))
+        return with_lead(facts, await _own_facts(node, lead))
     except ApiError:  # nothing is left of the lead, so only the task's own story can be told
         return facts
 
 
-async def _own_facts(node: NodeApi, task_id: TaskId) -> why.Facts:
+async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
     async def ours() -> tuple[bool, TaskHistory]:
         # In this order, because this node records the ledger's decisions when it applies them.
         return await fresh(node), await local_history(node, task_id)
@@ -237,7 +237,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> why.Facts:
     claimed_ms = max(each.claimed_ms for each in (history, *histories))
     if told is not None and told.held_ms is not None:
         progress, claimed_ms = told.progress, max(1, wall_ms() - told.held_ms)
-    return why.Facts(
+    return Facts(
         id=task_id,
         batch=batch,
         state=state,
@@ -252,7 +252,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> why.Facts:
         after=tuple(after_texts(batch.after)) if batch is not None else (),
         before=before,
         places=tuple(
-            why.LogEntryRef(place.partition, place.offset, place.offset < committed.get(place.partition, 0))
+            LogEntryRef(place.partition, place.offset, place.offset < committed.get(place.partition, 0))
             for place in places
         ),
         parked=parked[0].kind if parked else "",
@@ -266,7 +266,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> why.Facts:
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_paused=batch is not None and node.ledger.paused(batch.queue),
         queue_unserved=batch is not None and batch.queue in unserved_queues(node, {batch.queue}),
-        limit=why.limit_in_the_way(node.ledger, batch.queue, handler) if batch is not None else "",
+        limit=limit_in_the_way(node.ledger, batch.queue, handler) if batch is not None else "",
         recovery=await node.with_log(_recovery) if _was_suspected(events) else (0, 0),
         stale=not is_fresh,
         now_ms=wall_ms(),
@@ -289,7 +289,7 @@ def _perhaps_in_outbox(node: NodeApi, task_id: TaskId) -> str:
     return ""
 
 
-async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
+async def _awaited(node: NodeApi, batch: TaskBatch) -> Awaited | None:
     """The task that a dependent waits for; None if it waits for none any more."""
     (awaited, _), flow = await before_now(node, batch)
     if awaited is None:
@@ -301,10 +301,10 @@ async def _awaited(node: NodeApi, batch: TaskBatch) -> why.Awaited | None:
     head = (first, await _state_now(node, first)) if first != awaited else None
     if flow is not None:
         state = "unlisted" if awaited == flow.unlisted else state
-        return why.Awaited(awaited, state, flow.executed, flow.tasks, head, is_of_flow=True)
+        return Awaited(awaited, state, flow.executed, flow.tasks, head, is_of_flow=True)
     spans = node.ledger.classify(batch.after)
     executed = sum(span.count for span in spans if span.outcome is Outcome.EXECUTED)
-    return why.Awaited(awaited, state, executed, len(batch.after), head)
+    return Awaited(awaited, state, executed, len(batch.after), head)
 
 
 async def _state_now(node: NodeApi, task_id: TaskId) -> str:

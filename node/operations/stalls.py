@@ -44,7 +44,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionV
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
 from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.operations.held_values import HeldValues
-from oncekeeper.node.operations.why import limit_in_the_way
+from oncekeeper.node.operations.limits_of_task import limit_in_the_way
 from oncekeeper.node.pools.events import AtWork, Frozen
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause

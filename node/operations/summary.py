@@ -12,17 +12,8 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
-from oncekeeper.node.operations.why import (
-    OUT_OF_REACH,
-    STUCK,
-    Facts,
-    because,
-    by_whom,
-    closing,
-    first_line,
-    lacks_check,
-    waits_for,
-)
+from oncekeeper.node.operations.task_facts import Facts, closing, lacks_check
+from oncekeeper.node.operations.why import OUT_OF_REACH, STUCK, because, by_whom, first_line, waits_for
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 

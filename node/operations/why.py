@@ -9,98 +9,25 @@ fact is missing, the sentence says so.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-import msgspec
-
-from oncekeeper.declarations.limits import rate_text
-from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.message.envelope import TaskBatch, time_text
+from oncekeeper.dedup.ids import id_text
+from oncekeeper.message.envelope import time_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.operations.limits_of_task import TaskLimit
-from oncekeeper.node.operations.merged_tasks import recorded_lead
-from oncekeeper.node.operations.value_of_task import ShownValue
-from oncekeeper.raft.ledger.ledger import Ledger, TaskState
+from oncekeeper.node.operations.task_facts import (
+    Awaited,
+    Facts,
+    closing,
+    lacks_check,
+)
+from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.words import begun, in_state, is_worker, named, span_text, with_and
 
 if TYPE_CHECKING:
-    from oncekeeper.context import TaskProgress
-
-
-class LogEntryRef(msgspec.Struct, frozen=True):
-    """An entry of the log that holds the task, and whether the committed position has passed it."""
-
-    partition: int
-    offset: int
-    passed: bool
-
-
-class Awaited(msgspec.Struct, frozen=True):
-    """A task that another one waits for, and how many of all tasks before that one are executed."""
-
-    id: TaskId
-    state: str  # as it is shown to people, or "expired", "forgotten" or "unlisted"
-    executed: int
-    tasks: int
-    first: tuple[TaskId, str] | None = None
-    """If it waits for others itself: the task that the whole chain waits for, and its state."""
-    is_of_flow: bool = False
-
-
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is known of a task. Times are epoch milliseconds; 0 means unknown."""
-
-    id: TaskId
-    state: str  # as it is shown to people
-    standing: TaskState  # in the ledger
-    batch: TaskBatch | None = None  # the message, as a single task
-    due_in_ms: int = 0  # if the state is "delayed"
-    handler: str = ""
-    queue: str = ""
-    key: str = ""
-    submitted_ms: int = 0
-    submitted_by: str = ""
-    due_ms: int = 0
-    after: tuple[str, ...] = ()  # the tasks before it: ids and ranges of ids
-    before: Awaited | None = None  # which of them it waits for
-    places: tuple[LogEntryRef, ...] = ()
-    parked: str = ""  # "dead" or "suspect" if its message is parked; ``parked_reason`` says why
-    parked_reason: str = ""
-    attempts: tuple[Attempt, ...] = ()
-    events: tuple[RecordedEvent, ...] = ()
-    now: tuple[str, ...] = ()  # a sentence from each node that has the task in memory
-    unreachable: tuple[str, ...] = ()  # nodes whose history is missing here
-    on_doubt: str = ""  # the handler's policy, where it is known
-    is_pulled: bool = False  # programs fetch the tasks of its handler
-    runs_apart: bool = False  # it was in a shared process that died
-    queue_paused: bool = False
-    queue_unserved: bool = False
-    limit: str = ""  # a sentence about the limits that let no such task start now
-    # The entries that the ledger's latest recovery wrote: the index before the first, and that of the last.
-    recovery: tuple[int, int] = (0, 0)
-    stale: bool = False  # the ledger may be out of date
-    progress: TaskProgress | None = None  # what the running task has reported
-    now_ms: int = 0
-    faults: dict[str, str] = {}  # those of ``unreachable`` that answered with an error
-    claimed_ms: int = 0  # of the attempt that runs now
-    limits: tuple[TaskLimit, ...] = ()  # if it waits
-    lacks_worker: str = ""  # why no remote worker can get it now
-    is_out_of_reach: bool = False  # the remote worker that runs it
-    value: ShownValue | None = None
-    lead: Facts | None = None  # the task that stands for this one; ``state`` is then its state
-
-
-def lead_of(facts: Facts) -> TaskId | None:
-    """Returns the task that stands, or stood, for a merged one."""
-    into = facts.standing.into
-    return recorded_lead(facts.state, facts.events, facts.attempts) if into is None else into
-
-
-def with_lead(facts: Facts, lead: Facts) -> Facts:
-    return msgspec.structs.replace(facts, state=lead.state, lead=lead)
+    pass
 
 
 STUCK = "finds that it is stuck. "
@@ -415,20 +342,6 @@ def _now(facts: Facts) -> Iterable[str]:
             yield "The ledger has never heard of it, and it is not in the log."
 
 
-def limit_in_the_way(ledger: Ledger, queue: str, handler: str) -> str:
-    """Returns a sentence about the limits that let no task of this queue and handler start now; "" if none does."""
-    full = []
-    for scope in ledger.limits.of(queue, handler):
-        free, wait_ms = ledger.limits.free(scope, ledger.now_ms)
-        limit, name = ledger.limits.by_scope[scope], scope.replace(":", " ", 1)
-        if wait_ms:
-            rate = rate_text(limit.starts, limit.window_ms)
-            full.append(f"the rate {rate} of {name} allows the next start in {span_text(wait_ms)}")
-        elif not free:
-            full.append(f"{name} has concurrency {limit.running}, and that many tasks are running")
-    return f"It waits for a limit: {with_and(full)}." if full else ""
-
-
 def _is_one(after: Sequence[str]) -> bool:
     return len(after) == 1 and after[0].isalnum()
 
@@ -483,10 +396,6 @@ def _known(state: str) -> str:
     return "not known: it was never submitted, or is forgotten" if state == "unknown" else in_state(state)
 
 
-def lacks_check(facts: Facts) -> bool:
-    return bool(facts.lacks_worker) and facts.on_doubt == "check"
-
-
 def _suspect(facts: Facts) -> Iterable[str]:
     now = facts.standing
     if now.held_by:
@@ -523,22 +432,6 @@ def _time(epoch_ms: int) -> str:
 def first_line(text: str) -> str:
     first = text.strip().splitlines()[0] if text.strip() else "no reason was recorded"
     return cut(first, 300).rstrip(".")
-
-
-class ClosedBy(NamedTuple):
-    by: str
-    at_ms: int
-    reason: str
-
-
-def closing(facts: Facts) -> ClosedBy | None:
-    """Returns who has closed the dead letter, when and why; None if the task is not a closed one."""
-    now, last = facts.standing, facts.events[-1] if facts.events else None
-    if facts.state != "cancelled":
-        return None
-    if last is not None and last.what == "closed" and (now.is_closed or now.state == "new"):
-        return ClosedBy(last.by, last.at_ms, last.reason)
-    return ClosedBy(now.by, 0, now.reason) if now.is_closed else None
 
 
 def because(reason: str) -> str:

@@ -60,6 +60,7 @@ PURE = (
     "node/coordinator/*.py",
     "node/history/model.py",
     "node/operations/summary.py",
+    "node/operations/task_facts.py",
     "node/operations/why.py",
     "node/operations/limits_of_task.py",
     "node/operations/merged_tasks.py",
