@@ -20,7 +20,7 @@ import msgspec
 
 from oncekeeper.console.node_client import Answer, NodeClient, error_of
 from oncekeeper.console.store import BulkJob, Deed, FoundTask, Store
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.worker.causes import masked
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 
 ASK_S = 10.0

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from oncekeeper.console.access import Person
 from oncekeeper.console.node_client import Answer
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 
 PERSON = web.RequestKey("person", Person)
 T = TypeVar("T")

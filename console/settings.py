@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from oncekeeper.encryption.private_files import exposure
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.cluster.addresses import is_loopback
 from oncekeeper.text.text_files import BadText, text_of, toml_of
 

@@ -32,7 +32,7 @@ from joserfc.jws import JWSRegistry
 
 from oncekeeper.console.access import Person, Seal
 from oncekeeper.console.settings import SignIn, is_private_way
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.text.cutting import quoted
 

@@ -18,7 +18,7 @@ import msgspec
 
 from oncekeeper.console.aside import Aside
 from oncekeeper.console.node_client import NodeClient
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.operations.needs import (
     CAUSE_HOURS,

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.api import FAN_OUT_MS, PeerAnswer, PeerUnreachable
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 from oncekeeper.node.links import Link, LinkBroken

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.text.cutting import cut
 
 VERSION = "v1"

@@ -15,7 +15,8 @@ from msgspec import Meta
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.envelope import BODY_BYTES_MAX
 from oncekeeper.text.cutting import cut, cut_start
 from oncekeeper.worker.causes import Cause
 

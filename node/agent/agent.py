@@ -20,7 +20,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.agent.first_link import first_link
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed

@@ -19,7 +19,8 @@ from msgspec import Meta, inspect
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import NAME, UNDECODABLE, explain, parse_time
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
+from oncekeeper.message.envelope import NAME, parse_time
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted

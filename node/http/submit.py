@@ -18,15 +18,14 @@ from msgspec import UNSET, Meta, UnsetType
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import KeyedLog
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import (
     ENQUEUED,
     THENS,
-    UNDECODABLE,
     Message,
     WireMessage,
     check_nesting,
     check_options_size,
-    explain,
     validate_message,
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms

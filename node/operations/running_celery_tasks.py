@@ -9,7 +9,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.port import LOADED_AT_ONCE, TaskLog
-from oncekeeper.message.envelope import UNDECODABLE, TaskBatch
+from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import BARRIER_MS, NodeApi
 from oncekeeper.node.operations.delayed_tasks import places_of
 

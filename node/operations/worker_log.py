@@ -37,18 +37,17 @@ from oncekeeper.log.port import (
     TooLarge,
 )
 from oncekeeper.log.remote_calls import LogAnswer, LogCall
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import (
     ENQUEUED,
     SMALL_BODY_BYTES,
     SUBMITTED_BY_CHARS_MAX,
-    UNDECODABLE,
     TaskBatch,
     check_bodies,
     check_key,
     check_options,
     check_traceparent,
     decode_batch,
-    explain,
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi

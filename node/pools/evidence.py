@@ -32,7 +32,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.host.systems import UNKNOWN_BOOT, try_lock
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.pools.mounts import mount_mark
 from oncekeeper.raft.ledger.commands import Fact, Testimony
 from oncekeeper.raft.storage.files import birth_ns

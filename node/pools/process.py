@@ -18,7 +18,7 @@ import msgspec
 import oncekeeper
 from oncekeeper.host.pidfds import open_process
 from oncekeeper.host.systems import IS_LINUX
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.worker import reaper, strays
 from oncekeeper.worker.frames import (

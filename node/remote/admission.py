@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from oncekeeper.declarations.limits import whole
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import PRIORITY_MAX, UNDECODABLE, check_options
+from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.envelope import PRIORITY_MAX, check_options
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
 from oncekeeper.raft.ledger.commands import Enlist

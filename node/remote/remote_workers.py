@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.slices import Seat

@@ -15,7 +15,7 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, ids_of
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.pools.events import AtWork
 from oncekeeper.node.pools.run_times import RunTimes
 from oncekeeper.node.remote.sent_works import SentWorks

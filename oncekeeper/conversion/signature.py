@@ -40,7 +40,8 @@ from oncekeeper.conversion.values import (
     worst_change,
 )
 from oncekeeper.errors import InvalidHandler, InvalidTask
-from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE, check_body, explain
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
+from oncekeeper.message.envelope import BODY_BYTES_MAX, check_body
 
 __all__ = ["Arguments", "Signature", "encode_json"]
 

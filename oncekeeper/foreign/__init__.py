@@ -19,7 +19,8 @@ from oncekeeper.context import CurrentTask, current_task
 from oncekeeper.conversion.parameters import signature_of
 from oncekeeper.conversion.signature import encode_json
 from oncekeeper.errors import InvalidHandler, OncekeeperError
-from oncekeeper.message.envelope import BODY_BYTES_MAX, UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.envelope import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
     from oncekeeper.handlers import Handler

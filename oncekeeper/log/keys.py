@@ -9,7 +9,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import KeyConflict
-from oncekeeper.message.envelope import UNDECODABLE, TaskBatch
+from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.text.cutting import cut_bytes
 
 # As floats, two different amounts of money could compare as equal.

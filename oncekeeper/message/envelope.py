@@ -30,6 +30,7 @@ from oncekeeper.dedup.ids import (
 )
 from oncekeeper.dedup.value_rules import RULE_CHARS_MAX, parse_rule
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep, split_objects
 from oncekeeper.text.cutting import cut, quoted
@@ -79,7 +80,6 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
 TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MS
-_EXPLAINED_CHARS = 300  # the most that an error quotes of a wrong message
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
@@ -216,10 +216,6 @@ class _SingleRow(msgspec.Struct, forbid_unknown_fields=True, gc=False, kw_only=T
     bodies: tuple[msgspec.Raw]
 
 
-UNDECODABLE = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
-"""What decoding JSON raises: RecursionError for a thousand nested brackets, UnicodeDecodeError for text that is not
-UTF-8."""
-
 _encode = msgspec.json.Encoder().encode
 _decode_wire = msgspec.json.Decoder(WireMessage).decode
 _Fields = msgspec.defstruct(
@@ -233,7 +229,7 @@ _decode_single = msgspec.json.Decoder(_SingleRow).decode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_header = msgspec.json.Decoder(_Header).decode
 
-# --- times and errors ---------------------------------------------------------------------------------------
+# --- times --------------------------------------------------------------------------------------------------
 
 
 @lru_cache(maxsize=16)  # tasks that are stored together were often submitted in the same millisecond
@@ -270,28 +266,6 @@ def parse_time(text: str | None, field: str) -> int:
     if not 0 < (epoch_ms := (time - _EPOCH) // _MS) <= TIME_MS_MAX:
         raise InvalidTask(field, f"must lie after 1970 and before 10000, not {quoted(text)}")
     return epoch_ms
-
-
-_AT = re.compile(r"(?s)(.*?)(?: - at `(?:key in )?\$?(.*)`)?")
-_FIELD = re.compile(r"Object (missing required|contains unknown) field `(.*)`")
-
-
-def explain(error: Exception, whole: str) -> tuple[str, str]:
-    """Returns a decoding error as (field, rule). ``whole`` is the field's name if the error is about the whole
-    text."""
-    said = str(error)
-    if isinstance(error, UnicodeDecodeError) or "UTF-8" in said:
-        return whole, "must be UTF-8"  # a fixed text, because msgspec's differs between releases
-    if isinstance(error, RecursionError):
-        return whole, DEPTH_RULE
-    match = _AT.fullmatch(said)
-    text, path = (match[1], match[2] or "") if match else (said, "")
-    if about := _FIELD.fullmatch(text):
-        path += "." + about[2]
-        text = "missing" if about[1].startswith("missing") else "unknown field"
-    else:
-        text = (text if text.startswith("JSON") else text[:1].lower() + text[1:]).replace("`", "")
-    return cut(path.lstrip("."), _EXPLAINED_CHARS) or whole, cut(text, _EXPLAINED_CHARS)
 
 
 # --- one task -----------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import msgspec
 
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule
 from oncekeeper.message import calls
-from oncekeeper.message.envelope import UNDECODABLE
+from oncekeeper.message.decoding_errors import UNDECODABLE
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}")
 _KEPT_TYPES = ("UUID", "date", "bytes", "tuple")  # those that can be a value, or lead to one

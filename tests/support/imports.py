@@ -122,6 +122,7 @@ CLOCKS = {"datetime": frozenset({"now", "utcnow", "today"})}
 
 PURE_NEIGHBOURS = {
     "oncekeeper.worker.causes",
+    "oncekeeper.message.decoding_errors",
     "oncekeeper.message.envelope",
     "oncekeeper.errors",
     "oncekeeper.letters",

@@ -26,10 +26,10 @@ from oncekeeper.encryption.keyring import NO_KEYS, KeyMissing, KeyRing, is_seale
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.partitioning import ROW_BYTES_MAX
 from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import (
     BATCH_TASKS_MAX,
     BODY_BYTES_MAX,
-    UNDECODABLE,
     Message,
     TaskBatch,
     batch_of,
