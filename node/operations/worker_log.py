@@ -47,8 +47,8 @@ from oncekeeper.message.envelope import (
     check_key,
     check_options,
     check_traceparent,
-    decode_batch,
 )
+from oncekeeper.message.rows import decode_batch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.running_celery_tasks import is_running

@@ -1,8 +1,7 @@
 """The task message: the form in which tasks are stored in the log and sent to nodes.
 
 A single task is a JSON object (``task.schema.json``). Tasks that differ only in id, key and body are stored and
-sent together, as one ``TaskBatch``. Its JSON has ``bodies`` instead of ``body``. The ids are given by ``id`` and
-``count`` if they are consecutive numbers, or by ``ids`` if they are keys.
+sent together, as one ``TaskBatch``; rows.py has its JSON.
 
 Bodies are never parsed here: they are copied as bytes (``msgspec.Raw``). So encoding or decoding a task takes a
 fraction of a microsecond.
@@ -15,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from operator import attrgetter
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 
@@ -32,7 +31,7 @@ from oncekeeper.dedup.value_rules import RULE_CHARS_MAX, parse_rule
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
-from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep, split_objects
+from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep
 from oncekeeper.text.cutting import cut, quoted
 
 BODY_BYTES_MAX = 16 << 20
@@ -76,10 +75,10 @@ way such a node runs the task with the priority of its handler."""
 _PER_FOLLOWS = "\tper="
 """And its ``per``, before the ``priority``."""
 _PRIORITY = re.compile(r"0|-?(?:[1-9][0-9]?|100)")
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MS = timedelta(milliseconds=1)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MS = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
-TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MS
+TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - EPOCH) // MS
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,7 +169,7 @@ class WireMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     priority: int | None = None
 
 
-class _Header(msgspec.Struct, kw_only=True):
+class WireHeader(msgspec.Struct, kw_only=True):
     """The fields of a batch without its bodies, in an order that is good to read."""
 
     v: int
@@ -193,29 +192,6 @@ class _Header(msgspec.Struct, kw_only=True):
     priority: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class _Row(_Header, kw_only=True):
-    bodies: list[msgspec.Raw]
-
-
-class _SingleRow(msgspec.Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A row with one task that waits for nothing."""
-
-    v: Literal[1]
-    queue: str
-    handler: str
-    id: str = ""
-    count: Literal[0, 1] = 0
-    ids: tuple[str] | msgspec.UnsetType = msgspec.UNSET
-    keys: tuple[str] | msgspec.UnsetType = msgspec.UNSET
-    due: None = None
-    ttr_ms: int = 0
-    attempt: int = 1
-    traceparent: str | None = None
-    submitted: Annotated[datetime, msgspec.Meta(tz=True)]
-    submitted_by: str | None = None
-    bodies: tuple[msgspec.Raw]
-
-
 _encode = msgspec.json.Encoder().encode
 _decode_wire = msgspec.json.Decoder(WireMessage).decode
 _Fields = msgspec.defstruct(
@@ -224,10 +200,7 @@ _Fields = msgspec.defstruct(
     forbid_unknown_fields=True,
 )
 _decode_fields = msgspec.json.Decoder(_Fields).decode
-_decode_row = msgspec.json.Decoder(_Row).decode
-_decode_single = msgspec.json.Decoder(_SingleRow).decode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
-_decode_header = msgspec.json.Decoder(_Header).decode
 
 # --- times --------------------------------------------------------------------------------------------------
 
@@ -246,7 +219,7 @@ def time_text(epoch_ms: int) -> str | None:
 @lru_cache(maxsize=1024)
 def _date_text(days: int) -> str:
     """Cached, because two times are written with each batch, and most of them are within some hundred days."""
-    return (_EPOCH + timedelta(days=days)).date().isoformat()
+    return (EPOCH + timedelta(days=days)).date().isoformat()
 
 
 def parse_time(text: str | None, field: str) -> int:
@@ -263,7 +236,7 @@ def parse_time(text: str | None, field: str) -> int:
         raise InvalidTask(field, f"must name its time zone (a Z at the end for UTC), not {quoted(text)}")
     # Compare in UTC. In a western time zone, the last hours of 9999 are in the year 10000 of UTC, which time_text()
     # cannot write.
-    if not 0 < (epoch_ms := (time - _EPOCH) // _MS) <= TIME_MS_MAX:
+    if not 0 < (epoch_ms := (time - EPOCH) // MS) <= TIME_MS_MAX:
         raise InvalidTask(field, f"must lie after 1970 and before 10000, not {quoted(text)}")
     return epoch_ms
 
@@ -284,7 +257,7 @@ def validate_message(
         wire = _decode_wire(raw)
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "message")) from None
-    _check_version(wire.v)
+    check_version(wire.v)
     body = bytes(wire.body)
     queue = wire.queue if wire.queue is not None else (queues or {}).get(wire.handler, queue_default)
     key, task_id = wire.key or "", None
@@ -307,8 +280,8 @@ def validate_message(
             )
         task_id = expected
     check_traceparent(wire.traceparent)
-    submitted_by, tracestate, priority, per = _split_by(wire.submitted_by, wire.priority)
-    after = _parse_after(wire.after)
+    submitted_by, tracestate, priority, per = split_by(wire.submitted_by, wire.priority)
+    after = ids_after(wire.after)
     if wire.after and _has(after, task_id):
         raise InvalidTask("after", "must not name the task itself: it would wait for ever")
     return Message(
@@ -354,7 +327,7 @@ def _has(ids: Ids, task_id: TaskId | None) -> bool:
     return task_id in ids.keys
 
 
-def _check_version(version: int) -> None:
+def check_version(version: int) -> None:
     if not 1 <= version <= MESSAGE_VERSION:
         raise InvalidTask("v", f"this version understands 1 to {MESSAGE_VERSION}, not {version}")
 
@@ -405,7 +378,7 @@ def check_priority(priority: object) -> int | None:
     return int(priority)
 
 
-def _split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None, str]:
+def split_by(submitted_by: str | None, priority: object = None) -> tuple[str, str, int | None, str]:
     """Returns who submitted the task, its ``tracestate``, its priority and its ``per``. An invalid value stays in
     the first text. ``priority``: the message's field, which goes before the text. Raises InvalidTask if that is
     wrong."""
@@ -434,7 +407,7 @@ def check_then(then: object) -> str:
     return str(then)
 
 
-def _parse_after(texts: list[str] | msgspec.UnsetType | None) -> Ids:
+def ids_after(texts: list[str] | msgspec.UnsetType | None) -> Ids:
     if not texts:
         return NO_IDS
     try:
@@ -512,7 +485,7 @@ def encode_task(batch: TaskBatch) -> bytes:
     """Returns the message of a batch that has exactly one task."""
     if len(batch) != 1:
         raise ValueError(f"a task message holds 1 task, the batch has {len(batch)}")
-    header = _header(batch)
+    header = wire_header(batch)
     header.id = id_text(next(iter(batch.ids)))
     header.key = batch.keys[0] if batch.keys and batch.keys[0] else None
     return _encode(header)[:-1] + b',"body":' + batch.bodies[0] + b"}"
@@ -574,15 +547,15 @@ def _neighbours(one: Message, next_one: Message) -> bool:
     return adjacent and header_of(one) == header_of(next_one)
 
 
-# --- batches ------------------------------------------------------------------------------------------------
+# --- headers ------------------------------------------------------------------------------------------------
 
 
 def encode_header(batch: TaskBatch) -> bytes:
     """Returns the fields that all tasks of a batch have in common, as a JSON object."""
-    return _encode(_header(batch))
+    return _encode(wire_header(batch))
 
 
-def _header(batch: TaskBatch) -> _Header:
+def wire_header(batch: TaskBatch) -> WireHeader:
     by = batch.submitted_by
     if batch.per:
         by += _PER_FOLLOWS + batch.per
@@ -590,7 +563,7 @@ def _header(batch: TaskBatch) -> _Header:
         by += f"{_PRIORITY_FOLLOWS}{batch.priority}"
     if batch.tracestate:
         by += _STATE_FOLLOWS + batch.tracestate
-    return _Header(
+    return WireHeader(
         v=(MESSAGE_VERSION if parents_in(batch.after) else _AFTER_VERSION) if batch.after else 1,
         queue=batch.queue,
         handler=batch.handler,
@@ -603,148 +576,4 @@ def _header(batch: TaskBatch) -> _Header:
         submitted_by=by or None,
         after=after_texts(batch.after) if batch.after else msgspec.UNSET,
         if_fails=batch.if_fails or msgspec.UNSET,
-    )
-
-
-def encode_batch(batch: TaskBatch) -> bytes:
-    """Returns a batch as one JSON object. Raises ValueError unless its ids are either one run or all keys."""
-    return b"".join(encode_parts(batch))
-
-
-def encode_parts(batch: TaskBatch) -> tuple[bytes, bytes]:
-    """Returns the same in two parts. The second one has what may be confidential: keys and bodies."""
-    header = _header(batch)
-    runs, keys = batch.ids.runs, batch.ids.keys
-    if len(batch.ids) != len(batch.bodies) or not batch.bodies:
-        raise ValueError(f"a batch has a body for each id: {len(batch.ids)} ids, {len(batch.bodies)} bodies")
-    if len(runs) == 1 and not keys:
-        header.id, header.count = str(runs[0][0]), runs[0][1]
-    elif keys and not runs:
-        header.ids = ["k" + key.hex() for key in keys]
-    else:
-        raise ValueError(
-            f"a batch has either one run of ids or keys only: {len(runs)} runs, {len(keys)} keys"
-        )
-    texts = b',"keys":' + _encode(batch.keys) if keys and batch.keys else b""
-    return _encode(header)[:-1], b'%b,"bodies":[%b]}' % (texts, b",".join(batch.bodies))
-
-
-def decode_ids(raw: bytes) -> Ids:
-    """Returns the ids of a batch, or of the first part of one. Raises InvalidTask."""
-    try:
-        return _ids_of(_decode_header(raw if raw.endswith(b"}") else raw + b"}"))
-    except UNDECODABLE as error:
-        raise InvalidTask(*explain(error, "message")) from None
-
-
-def _ids_of(row: _Header) -> Ids:
-    try:
-        if row.ids:
-            return ids_of([parse_id(text) for text in row.ids])
-        if row.id and row.count and row.count >= 1:
-            start = parse_id(row.id)
-            if row.count > 1:
-                parse_id(str(int(row.id) + row.count - 1))
-            return Ids(((int(start), row.count),)) if isinstance(start, int) else Ids()
-    except ValueError as error:
-        raise InvalidTask("id", str(error)) from None
-    return Ids()
-
-
-def decode_batch(raw: bytes) -> TaskBatch:
-    """The inverse of encode_batch. Ignores unknown fields. Raises InvalidTask if ``raw`` is not a batch."""
-    try:
-        row = _decode_row(raw)
-    except UNDECODABLE as error:
-        raise InvalidTask(*explain(error, "message")) from None
-    return _batch(row, tuple(map(bytes, row.bodies)))
-
-
-def decode_single(raw: bytes) -> TaskBatch | None:
-    """A quicker ``decode_batch`` for the usual row of a single submit. Returns None for all other texts."""
-    try:
-        row = _decode_single(raw)
-        task_id = parse_id(row.ids[0] if row.ids else row.id)
-    except (*UNDECODABLE, ValueError):
-        return None
-    if row.ids and isinstance(task_id, bytes):
-        ids = Ids((), (task_id,))
-    elif row.count and isinstance(task_id, int) and not row.keys:
-        ids = Ids(((task_id, 1),))
-    else:
-        return None
-    submitted_ms = (row.submitted - _EPOCH) // _MS
-    if not 0 < submitted_ms <= TIME_MS_MAX:
-        return None
-    submitted_by, tracestate, priority, per = row.submitted_by or "", "", None, ""
-    if "\t" in submitted_by:
-        submitted_by, tracestate, priority, per = _split_by(submitted_by)
-    return TaskBatch(
-        queue=row.queue,
-        handler=row.handler,
-        ids=ids,
-        bodies=(bytes(row.bodies[0]),),
-        ttr_ms=row.ttr_ms,
-        attempt=row.attempt,
-        keys=row.keys or (),
-        traceparent=row.traceparent or "",
-        submitted_ms=submitted_ms,
-        submitted_by=submitted_by,
-        tracestate=tracestate,
-        priority=priority,
-        per=per,
-    )
-
-
-def decode_row(raw: bytes) -> tuple[TaskBatch, dict[int, str]]:
-    """Like ``decode_batch``, but one undecodable body does not make the others unreadable, as long as its braces
-    match. Also returns what is wrong with each such body, by position. Clients of release 0.1.0 can store such
-    bodies."""
-    try:
-        return decode_batch(raw), {}
-    except InvalidTask as error:
-        # Quotes inside of a string are escaped, so this is the field that encode_parts has written.
-        head, _, rest = raw.partition(b',"bodies":[')
-        bodies = tuple(split_objects(rest.removesuffix(b"]}")))
-        wrong: dict[int, str] = {}
-        for at, body in enumerate(bodies):
-            try:
-                check_bodies((body,))
-            except InvalidTask as its_error:
-                wrong[at] = str(its_error)
-        if not wrong:
-            raise
-        try:
-            return _batch(_decode_header(head + b"}"), bodies), wrong
-        except UNDECODABLE:
-            raise error from None
-
-
-def _batch(row: _Header, bodies: tuple[bytes, ...]) -> TaskBatch:
-    _check_version(row.v)
-    keys = row.keys or ()
-    ids = _ids_of(row)
-    if not bodies or len(ids) != len(bodies) or (ids.runs and ids.keys):
-        raise InvalidTask("bodies", f"{len(bodies)} bodies stand beside {len(ids)} ids")
-    if keys and len(keys) != len(ids.keys):
-        raise InvalidTask("keys", f"{len(keys)} keys stand beside {len(ids.keys)} keyed ids")
-    submitted_by, tracestate, priority, per = _split_by(row.submitted_by, row.priority)
-    return TaskBatch(
-        queue=row.queue,
-        handler=row.handler,
-        ids=ids,
-        bodies=bodies,
-        ttr_ms=row.ttr_ms,
-        due_ms=parse_time(row.due, "due"),
-        then=check_then(row.then),
-        attempt=row.attempt,
-        keys=keys,
-        traceparent=row.traceparent or "",
-        submitted_ms=parse_time(row.submitted, "submitted"),
-        submitted_by=submitted_by,
-        tracestate=tracestate,
-        priority=priority,
-        per=per,
-        after=_parse_after(row.after),
-        if_fails=check_after(row.if_fails, bool(row.after)),
     )

@@ -27,7 +27,8 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.message.envelope import TaskBatch, encode_batch
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.rows import encode_batch
 
 T = TypeVar("T")
 

@@ -28,8 +28,9 @@ from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.errors import LogUnusable, SubmitFailed
 from oncekeeper.log.children import LISTED_MARK, child_of
 from oncekeeper.log.port import RecordName, ResultLog, ReturnMark, SubmitNote, TaskLog, TaskResult
-from oncekeeper.message.envelope import TaskBatch, decode_batch, encode_batch
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.formats import too_new
+from oncekeeper.message.rows import decode_batch, encode_batch
 
 T = TypeVar("T")
 

@@ -26,12 +26,11 @@ from oncekeeper.message.envelope import (
     InvalidTask,
     TaskBatch,
     batches_of,
-    decode_batch,
     decode_task,
-    encode_batch,
     encode_task,
     validate_message,
 )
+from oncekeeper.message.rows import decode_batch, encode_batch
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.http.requests import read_body
 from oncekeeper.node.http.submit import IdsBody, Origin, read_messages

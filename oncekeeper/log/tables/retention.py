@@ -14,7 +14,7 @@ from typing import Any
 from oncekeeper.encryption.keyring import readable_part
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_table import SHIFT, Database
-from oncekeeper.message.envelope import decode_ids
+from oncekeeper.message.rows import decode_ids
 
 ROWS = 200  # read, and deleted, in one transaction
 SPARED_MAX = 10_000

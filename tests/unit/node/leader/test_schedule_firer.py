@@ -8,7 +8,8 @@ import random
 import msgspec
 import pytest
 
-from oncekeeper.message.envelope import decode_batch, decode_task, encode_batch, encode_task
+from oncekeeper.message.envelope import decode_task, encode_task
+from oncekeeper.message.rows import decode_batch, encode_batch
 from oncekeeper.node.leader.schedule_firer import BACKLOG_MAX, UNTRIED_MAX, declarations, declared, firing_id
 from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, PauseSchedule, RaiseVersion, Stale
 from oncekeeper.schedules import Cron, parse

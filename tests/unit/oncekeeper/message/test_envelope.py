@@ -33,13 +33,11 @@ from oncekeeper.message.envelope import (
     TaskBatch,
     batch_of,
     batches_of,
-    decode_batch,
-    decode_single,
     decode_task,
-    encode_batch,
     encode_task,
     validate_message,
 )
+from oncekeeper.message.rows import decode_batch, decode_single, encode_batch
 
 SCHEMA = json.loads((Path(oncekeeper.__file__).parent / "task.schema.json").read_text())
 TRACE = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
