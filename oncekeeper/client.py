@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -31,7 +30,6 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import (
-    ClusterUnreachable,
     InvalidTask,
     LogUnusable,
     NoCluster,
@@ -81,7 +79,6 @@ from oncekeeper.submits.together import NOT_TOGETHER, Together, block_of, route_
 from oncekeeper.submits.unique import FirstIds, takes_first_id
 from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.cutting import cut
-from oncekeeper.text.hints import NEW_WORKER, not_registered
 from oncekeeper.tracing import trace_context
 
 if TYPE_CHECKING:
@@ -99,7 +96,6 @@ CONNECT_TIMEOUT_S = 1.0
 # random ids instead.
 IDS_TIMEOUT_S = 1.0
 _IN_LOG_MS = 3_600_000  # the log keeps a task for at least so long, unless log_keep_ms was set lower
-_FIRST_WORKER_LOOK_S = 0.2
 
 # All other methods reach the cluster through these.
 _OF_NEWEST = (
@@ -400,33 +396,7 @@ class Client(TaskQueries, OwnedWrites):
         """
         fork_safety.check()
         check_options(handler, "default", 0, None)
-        known = self._known
-        if not known.is_fresh(handler):
-            known.learn(answer := self._handlers())
-            if answer.get("coordinate_only") and handler not in known.queues:
-                remedy = f"{NEW_WORKER}, or name its queue."
-                raise InvalidTask("handler", not_registered(handler, known.queues, remedy))
-            if not answer["app"] and handler not in known.queues:
-                return "default"  # that node runs no application, so it does not know the handlers
-            if not known.queues:
-                raise ClusterUnreachable("the workers have not told yet which handlers the application has")
-        if handler not in known.queues:
-            raise InvalidTask("handler", not_registered(handler, known.queues))
-        return known.queues[handler]
-
-    def _handlers(self) -> dict[str, Any]:
-        """Asks a node for the handlers. Waits for a while if the cluster's first remote worker has not come yet."""
-        deadline = time.monotonic() + self._timeout_s
-        while not (answer := self.request("GET", "/v1/handlers"))["handlers"] and answer.get(
-            "coordinate_only"
-        ):
-            if time.monotonic() > deadline:
-                raise ClusterUnreachable(
-                    "no remote worker has ever connected, so the handler's queue is not known: start a worker, "
-                    "or name the queue"
-                )
-            time.sleep(_FIRST_WORKER_LOOK_S)
-        return answer
+        return self._known.queue_of(handler, partial(self.request, "GET", "/v1/handlers"), self._timeout_s)
 
     def send(self, handler: str, bodies: Sequence[bytes], **options: Any) -> Ids:
         """Like ``store``, but returns only the ids."""
