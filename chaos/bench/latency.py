@@ -5,12 +5,12 @@ from __future__ import annotations
 
 import time
 
-from oncekeeper.app import Submitter
 from oncekeeper.chaos.bench import app as bench_app
 from oncekeeper.chaos.bench.counting import starts, starts_so_far, wait_for_starts
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow, percentile, rounded, spread
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import ProcessMemory, cpu_s, kinds, memory
+from oncekeeper.submitter import Submitter
 
 SETTLE_S = 2.0  # how long a cluster needs after its start or its last task to come to rest
 WAIT_S_MAX = 20.0

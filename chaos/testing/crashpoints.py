@@ -23,7 +23,6 @@ from itertools import pairwise
 from types import ModuleType
 from typing import Any
 
-from oncekeeper.app import Submitter
 from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
 from oncekeeper.chaos.testing.oracles import Oracle, OracleError, oracle_of
@@ -42,6 +41,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, InvalidHandler
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import IS_POSIX
+from oncekeeper.submitter import Submitter
 from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.handlers import calls_of
 

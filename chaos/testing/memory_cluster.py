@@ -17,9 +17,9 @@ from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
-from oncekeeper.app import App, Submitter
+from oncekeeper.app import App
 from oncekeeper.chaos.testing.coordinator_driver import Marks
 from oncekeeper.chaos.testing.crashes import Crashes
 from oncekeeper.chaos.testing.facts import Known, facts_of, id_of
@@ -38,6 +38,7 @@ from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.task_facts import Facts
 from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
+from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app
 from oncekeeper.worker.results import KeptResults
 from oncekeeper.worker.setup import as_a_worker, call_hook, call_stop_hooks
@@ -110,7 +111,7 @@ class InMemoryCluster:
 
     def submit(self, task: Submitter[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submits a task, which does not run yet. ``task`` may also be ``task.options(key=...)``."""
-        self.use(task.app)
+        self.use(cast(App, task.app))
         return task.submit(*args, **kwargs)
 
     def close(self) -> None:
@@ -298,7 +299,7 @@ class InMemoryCluster:
         The handler runs in the test's own process, so ``finally`` and ``with`` still run after a crash at a line.
         The fixture oncekeeper_crash_points kills real processes.
         """
-        self.use(task.app)
+        self.use(cast(App, task.app))
         self._crashes.plan(task.handler, at, node=node, times=times)
 
     # --- looking ----------------------------------------------------------------------------------------------

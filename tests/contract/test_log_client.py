@@ -330,8 +330,8 @@ def test_arguments_that_mean_the_same_are_no_conflict(tmp_path: Path, start: Sta
 def test_a_conflict_after_some_were_stored_says_so(
     tmp_path: Path, start: Start, token: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.app.SUBMIT_TASKS_MAX", 1)
-    monkeypatch.setattr("oncekeeper.app._ENCODE_TASKS", 1)
+    monkeypatch.setattr("oncekeeper.submitter.SUBMIT_TASKS_MAX", 1)
+    monkeypatch.setattr("oncekeeper.submitter._ENCODE_TASKS", 1)
     charge = submitter(shop(data_directory(tmp_path / "d", [start(working).address])))
     charge.options(key="2").submit(2)
     with pytest.raises(KeyConflict) as raised:

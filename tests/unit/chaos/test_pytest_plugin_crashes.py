@@ -20,10 +20,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from oncekeeper import App, InvalidHandler, checks
-from oncekeeper.app import Submitter
 from oncekeeper.chaos.testing import CrashPoints, CrashReport
 from oncekeeper.chaos.testing.crashpoints import CrashPointsError
 from oncekeeper.chaos.testing.steps import Place, some_of
+from oncekeeper.submitter import Submitter
 
 crash_points = CrashPoints()
 

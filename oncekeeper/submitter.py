@@ -1,0 +1,275 @@
+"""Submits the tasks of one handler: encodes the arguments, and hands them to the client or to the outbox."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar
+
+from oncekeeper.client import Client, Stored
+from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.errors import (
+    InvalidHandler,
+    InvalidTask,
+    KeyConflict,
+    SubmitFailed,
+    UnknownSubmit,
+)
+from oncekeeper.handle import Handle, Handles
+from oncekeeper.handlers import Handler
+from oncekeeper.message.envelope import TaskBatch, check_key
+from oncekeeper.submits.options import ONE_KEY, Options
+from oncekeeper.submits.unique import takes_first_id
+from oncekeeper.tracing import trace_context
+
+if TYPE_CHECKING:
+    from oncekeeper.sql.outbox import DatabaseOutbox
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+SUBMIT_TASKS_MAX = 65_536
+"""The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
+_ENCODE_TASKS = 4096
+
+
+class SubmittingApp(Protocol):
+    """What a submitter needs of its ``App`` (oncekeeper/app.py)."""
+
+    name: str
+    outbox: DatabaseOutbox | None
+    _clients: dict[str, Client]
+    _follows_dev: Client | None
+
+    @property
+    def client(self) -> Client: ...
+
+    def wall_ms(self) -> int: ...
+
+
+class Submitter(Generic[P, R]):
+    """Submits tasks of one handler, with the options that it was made with."""
+
+    def __init__(self, app: SubmittingApp, handler: Handler, options: Options) -> None:
+        self._app = app
+        self._options = options
+        self.handler = handler
+
+    @property
+    def app(self) -> SubmittingApp:
+        """The application whose handler this is."""
+        return self._app
+
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Stores one task durably and returns its handle. The arguments are those of the function.
+
+        In a handler, the new task belongs to the running task: it is stored when the handler has returned, and
+        never if the handler raises. See ``options(submit_now=True)``.
+
+        Raises InvalidTask, KeyConflict, SubmitFailed or ClusterUnreachable if nothing was stored, and UnknownSubmit
+        if the task may have been stored.
+        """
+        signature = self.handler.signature
+        body = signature.encode(signature.bind(args, kwargs))
+        if self._app.outbox is not None and (transaction := self._transaction_here()) is not None:
+            return self._put_one(transaction, body)
+        client = self._app.client
+        if self.handler.per and takes_first_id(self.handler.per, self._options):
+            store = partial(self._store_one, client, body)
+            return client._submit_unique(self.handler.name, body, store, signature)
+        return self._store_one(client, body)
+
+    def _store_one(self, client: Client, body: bytes) -> Handle[R]:
+        options, signature = self._options, self.handler.signature
+        if (
+            task := client._single(self.handler.name, self._queue, body, options, self.handler.per)
+        ) is not None:
+            try:
+                return self._handle(client, task, client._put((task,)))
+            except KeyConflict as conflict:
+                (body,) = self._as_first(conflict, task.keys, task.bodies)
+        keys = () if options.key is None else (options.key,)
+        stored = self._store(client, [body], keys, options.when(client.wall_ms()))
+        return Handle(client, next(iter(stored.ids)), signature, stored.was_new)
+
+    def submit_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Submits a task that exists if and only if ``transaction`` commits. Needs ``App(..., outbox=engine)``.
+
+        ``transaction``: a Session or Connection of SQLAlchemy, an AsyncSession, ``django.db.connection``, or the
+        connection of a database driver. The nodes take the task after the commit; until then the cluster does not
+        know it. Raises InvalidTask if an argument is wrong, or if no transaction has begun.
+        """
+        if self._app.outbox is None:
+            raise InvalidHandler(
+                f"{self.handler.name}: submit_in needs the database whose transactions submit tasks: "
+                f'App("{self._app.name}", outbox=engine)'
+            )
+        signature = self.handler.signature
+        return self._put_one(transaction, signature.encode(signature.bind(args, kwargs)))
+
+    def _transaction_here(self) -> object | None:
+        outbox = self._app.outbox
+        return None if outbox is None else outbox.transaction_here(self._options.submit_now)
+
+    def _put_one(self, transaction: object, body: bytes) -> Handle[R]:
+        key = self._options.key or uuid.uuid4().hex
+        outbox = self._put(transaction, [body], [key])
+        own_row = partial(outbox.refusal, self.handler.name, self._queue, key, body.decode())
+        # The program may have no access to the cluster, so make the client only when it is needed.
+        client = outbox.late_client(lambda: self._app.client, own_row, has_key=bool(self._options.key))
+        return Handle(client, keyed_id(self._queue, key), self.handler.signature)
+
+    def _put_many(self, transaction: object, bodies: list[bytes], keys: Iterable[str] | None) -> Handles[R]:
+        chosen = [uuid.uuid4().hex for _ in bodies] if keys is None else list(islice(keys, len(bodies)))
+        if len(chosen) < len(bodies):
+            raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
+        for key in chosen:
+            check_key(key)
+        outbox = self._put(transaction, bodies, chosen)
+        ids = Ids(keys=tuple(keyed_id(self._queue, key) for key in chosen))
+        return Handles(outbox.late_client(lambda: self._app.client), [ids], self.handler.signature)
+
+    def _put(self, transaction: object, bodies: list[bytes], keys: list[str]) -> DatabaseOutbox:
+        """Inserts tasks into the outbox, and returns it."""
+        outbox, options, now_ms = self._app.outbox, self._options, self._app.wall_ms()
+        assert outbox is not None
+        traceparent, tracestate = trace_context()
+        names = self._app.name, self.handler.name, self._queue
+        shared = options.ttr_ms, options.when(now_ms), options.then, traceparent
+        further = options.after, options.if_fails, now_ms, tracestate, options.priority
+        pairs = zip(keys, bodies, strict=True)
+        outbox.put(
+            transaction, [outbox.row((*names, key, body.decode(), *shared), *further) for key, body in pairs]
+        )
+        return outbox
+
+    async def _in_thread(self, submit: Callable[[], T]) -> T:
+        import asyncio  # not at the top: programs without an event loop would wait for its import
+
+        outbox = self._app.outbox
+        return await (asyncio.to_thread(submit) if outbox is None else outbox.call_async(submit))
+
+    async def submit_async(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Like ``submit``, but does not block the event loop while the disk writes."""
+        client = self._app._clients.get("")  # making a client here would read files, and block the loop
+        if self._app.outbox is not None and self._app.outbox.takes_submits:
+            client = None
+        is_mocked = getattr(self.submit, "__func__", None) is not _SUBMIT
+        asks_node = self.handler.per and takes_first_id(self.handler.per, self._options)
+        is_plain = not (is_mocked or asks_node) and self._app._follows_dev is None
+        if client is not None and is_plain and client._never_waits(self._options):
+            # Only the storing leaves the event loop. A thread for each call would cost more than the other steps.
+            body = self.handler.signature.encode(self.handler.signature.bind(args, kwargs))
+            task = client._single(self.handler.name, self._queue, body, self._options, self.handler.per)
+            if task is not None:
+                try:
+                    return self._handle(client, task, await client._put_async((task,)))
+                except KeyConflict as conflict:
+                    self._as_first(conflict, task.keys, task.bodies)  # raises, unless ``submit`` can store it
+        return await self._in_thread(lambda: self.submit(*args, **kwargs))
+
+    def submit_many(
+        self,
+        items: Iterable[Mapping[str, Any] | tuple[Any, ...]],
+        *,
+        keys: Iterable[str] | None = None,
+    ) -> Handles[R]:
+        """Stores many tasks durably. Each item is a mapping of arguments, or a tuple of positional ones.
+
+        ``keys`` has the idempotency key of each task. Up to SUBMIT_TASKS_MAX tasks are stored in one transaction,
+        all or none; more tasks take several transactions. If a later transaction fails, the error's ``submitted``
+        has the handles of the tasks that the earlier ones stored. The items of a sequence are all validated before
+        the first is stored; an iterator is read and stored piece by piece.
+        """
+        if self._options.key is not None:
+            raise InvalidTask("key", ONE_KEY, self.handler.name)
+        parts: list[Ids] = []
+        chunks: Iterable[list[bytes]] = self._chunks(items)
+        if (transaction := self._transaction_here()) is not None:
+            return self._put_many(transaction, [body for bodies in chunks for body in bodies], keys)
+        if isinstance(items, Sequence):
+            chunks = list(chunks)
+        client, signature = self._app.client, self.handler.signature
+        due_ms = self._options.when(client.wall_ms())
+        wanted = iter(keys) if keys is not None else None
+        try:
+            for bodies in chunks:
+                some = tuple(islice(wanted, len(bodies))) if wanted is not None else ()
+                if wanted is not None and len(some) < len(bodies):
+                    raise InvalidTask("keys", "are fewer than the tasks", self.handler.name)
+                parts.append(self._store(client, bodies, some, due_ms).ids)
+        except (KeyConflict, SubmitFailed, UnknownSubmit) as error:
+            error.submitted = Handles(client, parts, signature)
+            raise
+        return Handles(client, parts, signature)
+
+    async def submit_many_async(
+        self,
+        items: Iterable[Mapping[str, Any] | tuple[Any, ...]],
+        *,
+        keys: Iterable[str] | None = None,
+    ) -> Handles[R]:
+        """Like ``submit_many``, but runs in a thread."""
+        return await self._in_thread(lambda: self.submit_many(items, keys=keys))
+
+    def _handle(self, client: Client, task: TaskBatch, known: int | None) -> Handle[R]:
+        task_id = task.ids.keys[0] if task.ids.keys else task.ids.runs[0][0]
+        return Handle(client, task_id, self.handler.signature, None if known is None else not known)
+
+    def _store(self, client: Client, bodies: list[bytes], keys: tuple[str, ...], due_ms: int) -> Stored:
+        traceparent, tracestate = trace_context()
+        while True:
+            try:
+                return client.store(
+                    self.handler.name,
+                    bodies,
+                    queue=self._queue,
+                    ttr_ms=self._options.ttr_ms,
+                    keys=keys,
+                    traceparent=traceparent,
+                    tracestate=tracestate,
+                    due_ms=due_ms,
+                    then=self._options.then,
+                    after=self._options.after,
+                    if_fails=self._options.if_fails,
+                    submit_now=self._options.submit_now,
+                    priority=self._options.priority,
+                    per=self.handler.per,
+                )
+            except KeyConflict as conflict:
+                bodies = self._as_first(conflict, keys, bodies)
+
+    def _as_first(self, conflict: KeyConflict, keys: Sequence[str], bodies: Sequence[bytes]) -> list[bytes]:
+        """Returns the bodies for another try. Raises ``conflict`` if it is a real one.
+
+        The log compares JSON texts, and does not know the handler's types. If the arguments mean the same (a set in
+        another order, for example), the text of the first task is submitted again."""
+        first, are_equal = conflict.standing, self.handler.signature.are_equal
+        again = [
+            first[key] if key in first and are_equal(first[key], body) else body
+            for key, body in zip(keys, bodies, strict=True)
+        ]
+        if again == list(bodies):
+            raise conflict
+        return again
+
+    @property
+    def _queue(self) -> str:
+        return self._options.queue or self.handler.queue
+
+    def _chunks(self, items: Iterable[object]) -> Iterator[list[bytes]]:
+        source, done = iter(items), 0
+        while True:
+            bodies: list[bytes] = []
+            while len(bodies) < SUBMIT_TASKS_MAX and (some := list(islice(source, _ENCODE_TASKS))):
+                bodies += self.handler.signature.encode_many(some, done + len(bodies))
+            if not bodies:
+                return
+            done += len(bodies)
+            yield bodies
+
+
+_SUBMIT = Submitter.submit
