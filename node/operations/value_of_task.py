@@ -1,6 +1,6 @@
 """Says which value a task has (``per``), what it waits for there, and whether it holds back other tasks (pure).
 
-It asks the ledger only about this one value, so it takes the same time for any number of values and tasks.
+It asks the ledger only about this one value, so it is quick for any number of values and tasks.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from oncekeeper.worker.messages import HandlerInfo
 
 VALUE_CHARS_MAX = 60
 BEHIND_MAX = 5
+STARTS_SEARCHED_MAX = 20_000
+"""The ledger keeps the starts of all values together, so the time of one value's start must be searched."""
 
 
 class ShownValue(msgspec.Struct, frozen=True):
@@ -130,14 +132,25 @@ def _in_the_way(
         sentence = f"It waits behind task {id_text(first.id)} for {text}, which {doing(ledger, now)}."
         return behind, f"{sentence} {_remedy(first.id, now)}".strip()
     if rule.starts and values.starts.of(key) >= rule.starts:
-        return (
-            [],
-            f"It waits for the rate {rate_text(rule.starts, rule.window_ms)} of {text}, which is used up.",
-        )
+        wait_ms = _next_start_in_ms(ledger, rule, key)
+        until = f"allows the next start in about {span_text(wait_ms)}" if wait_ms else "is used up"
+        return [], f"It waits for the rate {rate_text(rule.starts, rule.window_ms)} of {text}, which {until}."
     if not behind:
         return [], "It waits because the ledger has no room for more values."
     limit = f"may have {counted(rule.at_once, 'running task')}" if rule.at_once else "has earlier tasks"
     return behind, f"It waits behind task {id_text(behind[0].id)}, because {text} {limit}."
+
+
+def _next_start_in_ms(ledger: Ledger, rule: ValueRule, key: bytes) -> int:
+    """Returns how long the value's rate stays used up; 0 if there are too many starts to find that out."""
+    starts = ledger.values.starts
+    if starts.total > STARTS_SEARCHED_MAX:
+        return 0
+    left_ms: list[int] = []  # for each start of the value, as in ``RecentStarts.tick``
+    for group in starts.groups():
+        since_ms = group.at_ms if group.steps == 2 else ledger.now_ms
+        left_ms += [since_ms + group.window_ms + group.within_ms - ledger.now_ms] * group.keys.count(key)
+    return max(1, sorted(left_ms)[-rule.starts])
 
 
 def doing(ledger: Ledger, now: TaskState) -> str:

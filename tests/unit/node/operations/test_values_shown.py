@@ -17,6 +17,7 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.history import model
 from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.http.tasks import for_submitter, view
+from oncekeeper.node.operations import value_of_task
 from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
 from oncekeeper.node.operations.oldest import _of_lines, by_queue
 from oncekeeper.node.operations.summary import summary
@@ -132,12 +133,26 @@ def test_why_names_the_rate_or_the_task_that_a_value_waits_for(cluster: InMemory
     cluster.advance("1s")
     assert (
         summary(cluster.describe(limited))[1]
-        == 'It waits for the rate 1/h of tenant="acme", which is used up.'
+        == 'It waits for the rate 1/h of tenant="acme", which allows the next start in about 60 minutes.'
     )
     assert summary(cluster.describe(behind))[1].startswith(
         f"It waits behind task {failing.id} for account=7, which has failed, and is tried again in "
     )
     assert cluster.why(failing)[-1] == "It holds back all later tasks for account=7."
+
+
+def test_why_counts_down_to_the_next_start_of_a_value_unless_too_many_starts_are_kept(
+    cluster: InMemoryCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    export.submit("other")
+    cluster.advance("20m")
+    limited = [export.submit("acme") for _ in range(2)][-1]
+    for _ in range(30):
+        cluster.advance("1s")
+    cluster.advance("30m")
+    assert summary(cluster.describe(limited))[1].endswith("allows the next start in about 30 minutes.")
+    monkeypatch.setattr(value_of_task, "STARTS_SEARCHED_MAX", 1)
+    assert summary(cluster.describe(limited))[1].endswith("which is used up.")
 
 
 def test_the_clock_moves_on_for_tasks_that_wait_for_the_rate_of_their_value(cluster: InMemoryCluster) -> None:
