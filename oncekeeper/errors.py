@@ -115,7 +115,7 @@ class UnknownTask(Refused):
 
 
 class ResultTimeout(OncekeeperError, TimeoutError):
-    """The task has not ended within the given time. It continues."""
+    """The task has not ended within the given time. It continues; `oncekeeper why ID` tells the reason."""
 
 
 class TaskFailed(OncekeeperError):

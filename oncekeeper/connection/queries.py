@@ -197,7 +197,9 @@ class TaskQueries:
                 )
                 handler = ""
             if state != "executed" and time.monotonic() >= deadline:
-                raise ResultTimeout(f"task {text} is {state} after {timeout_s} seconds")
+                raise ResultTimeout(
+                    f"task {text} is {state} after {timeout_s} seconds; to see why: oncekeeper why {text}"
+                )
             if time.monotonic() - asked < wait_s / 2 or state == "executed" or not hold_s:
                 # Pause, because the node answered at once, or because the node that has the result is restarting.
                 yield
