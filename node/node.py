@@ -67,6 +67,7 @@ from oncekeeper.node.session.testimony import Testifier
 from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
+from oncekeeper.node.telemetry.value_logger import ValueLogger
 from oncekeeper.raft.ledger.commands import (
     Deleted,
     Effects,
@@ -196,6 +197,8 @@ class Node:
             on_line=lambda line: self.outputs.add(line, self.clock.wall_ms()),
             on_handlers=lambda: self._handlers_changed(declares=self._has_newest_code),
         )
+        outcome_logger = OutcomeLogger(config.log_executed, tells_errors=not config.encryption_keys)
+        self._value_logger = ValueLogger(outcome_logger, self.ledger, self.coordinator.owns_any)
         self._performer = Performer(
             self.coordinator,
             self.clock,
@@ -213,7 +216,7 @@ class Node:
                 self.records,
                 self.notes,
                 self.coordinator.wants,
-                self._feed,
+                self._was_read,
                 self._pacer,
             ),
             delays=self.delays,
@@ -222,7 +225,8 @@ class Node:
             ),
             crash=self.crash,
             counts=self.counts,
-            outcome_logger=OutcomeLogger(config.log_executed, tells_errors=not config.encryption_keys),
+            outcome_logger=outcome_logger,
+            value_logger=self._value_logger,
             outputs=self.outputs,
             wake=parts.wake.wake,
             barrier=self._barrier,
@@ -621,8 +625,10 @@ class Node:
             case Freed(ids) | Resolved(ids):
                 self._performer.soon()
                 self.jobs.requeue(ids)
-            case TasksMerged(ids, _, True):
-                self.jobs.delay_cleaner.replaced(ids)
+            case TasksMerged(ids, lead, had_place):
+                self._value_logger.merged(ids, lead)
+                if had_place:
+                    self.jobs.delay_cleaner.replaced(ids)
             case MergeEnded(ids, _, handler):
                 self.jobs.merges.wake()
                 self.counts.merged[handler] += len(ids)
@@ -637,6 +643,11 @@ class Node:
             self.jobs.begin_to_lead()
 
     # --- the log --------------------------------------------------------------------------------------------
+
+    def _was_read(self, *answers: m.WasRead) -> None:
+        for answer in answers:
+            self._value_logger.read(answer.items)
+        self._feed(*answers)
 
     def _woken(self, partitions: frozenset[int] | None) -> None:
         # Every node is told of every task, so ignore the partitions of other nodes at once.

@@ -33,6 +33,7 @@ from oncekeeper.node.ports import Clock, GuardPart, RecordsPart
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
+from oncekeeper.node.telemetry.value_logger import ValueLogger
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Answer,
@@ -79,6 +80,7 @@ class Performer:
     _crash: CrashPoint
     _counts: NodeCounts
     _outcome_logger: OutcomeLogger
+    _value_logger: ValueLogger
     _outputs: TaskOutputs
     _wake: Callable[[set[int]], None]
     _barrier: Callable[[], Awaitable[bool]]
@@ -138,6 +140,7 @@ class Performer:
                 self._records.add_attempts(attempts)
                 self._counts.ended(attempts)
                 self._outcome_logger.ended(attempts)
+                self._value_logger.ended(attempts)
                 self._outputs.ended(attempts)
             case m.CheckUnsure(ids, handler, reason):
                 self._outcome_logger.unsure(ids, handler, reason)

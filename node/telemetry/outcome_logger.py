@@ -30,9 +30,16 @@ EXECUTED, FAILED, DEAD, UNSURE, HELD = (
     "is in doubt, and its check could not tell yet; it is asked again",
     "is in doubt, and waits for a person",
 )
+MERGED, BEHIND, HOLDING = (
+    "was merged",
+    "waits behind a dead letter of its value",
+    "holds back the later tasks of its value",
+)
+"""Only for `oncekeeper dev`: see value_logger.py."""
 _KINDS = {Ending.DONE: EXECUTED, Ending.RETRY: FAILED, Ending.DEAD: DEAD}
 _DONE = Ending.DONE
-_LEVELS = {EXECUTED: logging.INFO}
+_LEVELS = dict.fromkeys((EXECUTED, MERGED, BEHIND, HOLDING), logging.INFO)
+"""All other kinds are warnings, and quote an error."""
 _log = logging.getLogger("oncekeeper.tasks")
 
 
@@ -58,18 +65,18 @@ class OutcomeLogger:
                 if kind == EXECUTED and attempt.started_ms:
                     why = f"it took {attempt.ended_ms - attempt.started_ms} ms"
                 results = attempt.results if self.is_watched and self._tells_errors else None
-                self._say(kind, attempt.handler, attempt.ids, why, attempt.attempt, attempt.trace, results)
+                self.say(kind, attempt.handler, attempt.ids, why, attempt.attempt, attempt.trace, results)
 
     def park(self, tasks: Iterable[ParkedTask], handler: str) -> None:
         """Logs parked tasks that no attempt is recorded for: held suspects,
         and dead letters that were never claimed."""
         for task in tasks:
-            self._say(HELD if task.kind == "suspect" else DEAD, handler, (task.id,), task.reason)
+            self.say(HELD if task.kind == "suspect" else DEAD, handler, (task.id,), task.reason)
 
     def unsure(self, ids: Ids, handler: str, why: str) -> None:
-        self._say(UNSURE, handler, ids, why)
+        self.say(UNSURE, handler, ids, why)
 
-    def _say(
+    def say(
         self,
         kind: str,
         handler: str,
@@ -79,10 +86,11 @@ class OutcomeLogger:
         trace: str = "",
         results: tuple[bytes, ...] | None = None,
     ) -> None:
+        """Logs a line for each task, as far as this second has room for them."""
         level = _LEVELS.get(kind, logging.WARNING)
         if not _log.isEnabledFor(level):
             return
-        if not self._tells_errors and kind != EXECUTED:
+        if not self._tells_errors and kind not in _LEVELS:
             why, trace = "its error is encrypted; `oncekeeper task show` has it", ""
         if not self._counts:
             asyncio.get_running_loop().call_later(COUNT_AFTER_S, self._count_others)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper import App, Client, OncekeeperError
+from oncekeeper import App, Client, OncekeeperError, ResultTimeout, TaskFailed
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import DEV_MARK
 from oncekeeper.node.cluster.spawning import child_environment
@@ -73,6 +73,37 @@ def test_each_change_of_the_code_takes_effect(dev: Dev) -> None:
     assert dev.add() == -1
     shown = oncekeeper(dev.folder, "logs", "--task", "1", "--lines", "1")
     assert (shown["task"], shown["handler"], shown["level"]) == ("1", "mini.add", "info")
+
+
+WITH_VALUES = """
+
+@app.task(per="account", ordered=True, retries=0)
+def book(account: int) -> None:
+    raise ValueError("no")
+
+
+@app.task(debounce="1h")
+def index(page: int) -> None: ...
+"""
+
+
+def test_tasks_that_are_merged_or_wait_behind_a_dead_letter_have_a_line(dev: Dev) -> None:
+    dev.said("is ready")
+    (dev.folder / "mini.py").write_text(APP + WITH_VALUES)
+    dev.said("mini.index")
+    with Client(dev.folder / "oncekeeper-data") as client:
+        dead = client.submit("mini.book", {"account": 7})
+        with pytest.raises(TaskFailed):
+            dead.result(timeout=60)
+        behind = client.submit("mini.book", {"account": 7})
+        *merged, _ = client.submit_many("mini.index", [{"page": 1}] * 3)
+        remedy = f"to go on, use `oncekeeper task retry {dead.id}` or `oncekeeper task close {dead.id}`"
+        dev.said(f"task {dead.id} holds back the later tasks of its value: {remedy}")
+        dev.said(f"task {behind.id} waits behind a dead letter of its value: {remedy}")
+        for each in merged:
+            dev.said(f"task {each.id} was merged: task ")
+        with pytest.raises(ResultTimeout, match=f"; to see why: oncekeeper why {behind.id}$"):
+            behind.result(timeout=0)
 
 
 def test_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
