@@ -35,7 +35,7 @@ from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
 from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, check_messages, submit, wrong_field
 from oncekeeper.node.operations.worker_rights import OTHER_TASK
-from oncekeeper.submits.parent import parent_text
+from oncekeeper.submits.parent import names_cluster, parent_text, with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import why_no_json
@@ -148,7 +148,7 @@ def _parent(node: NodeApi, query: SubmitQuery) -> str:
     if query.parent is None:
         return ""
     try:
-        return f"task {id_text(parse_id(query.parent))} of cluster {node.identity.cluster_id}"
+        return with_cluster(id_text(parse_id(query.parent)), node.identity.cluster_id)
     except ValueError as error:
         raise ApiError(400, f"parent: {error}", "parent") from None
 
@@ -253,7 +253,7 @@ def read_messages(
         if origin.who or origin.parent or not message.submitted_by:
             # A flow needs the parent (node/operations/submit.py).
             parent = origin.parent or parent_text(message.submitted_by)
-            by = f"{parent} on {origin.name()}" if " of cluster " in parent else origin.name()
+            by = f"{parent} on {origin.name()}" if names_cluster(parent) else origin.name()
             message = msgspec.structs.replace(message, submitted_by=by)
         messages.append(message)
     return messages, bulk

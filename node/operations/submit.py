@@ -29,7 +29,7 @@ from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, 
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
-from oncekeeper.submits.parent import as_child
+from oncekeeper.submits.parent import as_child, names_cluster
 from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.hints import IS_NEW, not_registered
 
@@ -365,7 +365,7 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
 def _batches(node: NodeApi, messages: Sequence[Message]) -> list[TaskBatch]:
     """A handler whose client has only addresses names its task and its cluster. Then these are its children."""
     return [
-        as_child(batch, node.identity.cluster_id) if " of cluster " in batch.submitted_by else batch
+        as_child(batch, node.identity.cluster_id) if names_cluster(batch.submitted_by) else batch
         for batch in batches_of(messages)
     ]
 

@@ -25,6 +25,7 @@ import msgspec
 
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
 from oncekeeper.host.systems import is_readable
+from oncekeeper.message.decoding_errors import UNDECODABLE
 
 IDLE_MAX = 20  # connections to each node that are kept
 SILENT_S = 1.0
@@ -59,7 +60,7 @@ class Reply(NamedTuple):
             if float_hook is None:
                 return _decode(self.content)
             return msgspec.json.Decoder(dict[str, Any], float_hook=float_hook).decode(self.content)
-        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        except UNDECODABLE as error:
             raise ValueError(f"answered {self.status}, and no JSON object: {error}") from error
 
 

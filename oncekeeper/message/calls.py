@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from oncekeeper.message.decoding_errors import UNDECODABLE
+
 
 class _Call(msgspec.Struct, gc=False):
     args: list[msgspec.Raw] = []
@@ -50,6 +52,6 @@ def own_id(body: bytes) -> bytes:
     b"". Only the sender knows that (oncekeeper/celery/values.py)."""
     try:
         sent = _decode_sent(body)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except UNDECODABLE:
         return body
     return b"" if sent.celery is None or sent.celery.may_merge else b"id" + sent.id.encode()

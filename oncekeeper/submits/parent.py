@@ -32,7 +32,18 @@ def parent_here(cluster_id: str = "") -> str:
         return ""
     host = attempt_of(task).host
     home = "" if host is None else host.results.home
-    return f"task {task.id_text}" if home in ("", cluster_id) else f"task {task.id_text} of cluster {home}"
+    return f"task {task.id_text}" if home in ("", cluster_id) else with_cluster(task.id_text, home)
+
+
+def with_cluster(task: str, cluster_id: str) -> str:
+    """Returns the text that names a parent together with its cluster."""
+    return f"task {task} of cluster {cluster_id}"
+
+
+def names_cluster(submitted_by: str) -> bool:
+    """Whether the text names a parent together with its cluster."""
+    match = _PARENT.match(submitted_by)
+    return match is not None and match[2] is not None
 
 
 def submitter(program: str, cluster_id: str) -> str:
