@@ -448,12 +448,8 @@ class Client(TaskQueries, OwnedWrites):
         if not bodies:
             return Stored(Ids(), 0)
         order = None
-        if (
-            per
-            and len(bodies) > 1
-            and not keys
-            and (ids is None or (not ids.keys and len(ids) == len(bodies)))
-        ):
+        gets_numbers = not keys and (ids is None or (not ids.keys and len(ids) == len(bodies)))
+        if per and len(bodies) > 1 and gets_numbers:
             order = ValueOrder(per, handler, bodies)
             bodies, ids = order.sorted(bodies), None if ids is None else ids_of(order.sorted([*ids]))
         block = block_of(self)

@@ -26,7 +26,7 @@ D = TypeVar("D")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _RAISE: Any = object()
-_RUNS_MAX = 32
+_RUNS_MAX = 32  # in each part of ``Handles``
 State = Literal["waiting", "delayed", "running", "suspect", "executed", "dead", "cancelled"]
 
 

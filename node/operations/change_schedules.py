@@ -95,10 +95,8 @@ async def put(node: NodeApi, name: str, wanted: WantedSchedule, by: str) -> Sche
     if wanted.revision is not None:
         await _must_be_fresh(node)
         known = node.ledger.schedules.get(name)
-        is_same = known is not None and known.timetable == timetable
-        if (
-            not is_same or node.ledger.overlap(name).rule != wanted.overlap
-        ):  # otherwise it may be a repetition
+        # If nothing would change, the request may be a repetition.
+        if known is None or (known.timetable, node.ledger.overlap(name).rule) != (timetable, wanted.overlap):
             _check_revision(name, known, wanted.revision)
     await change(node, name, PutSchedule(name, timetable, BY_HAND, by, wall_ms(), wanted.overlap))
     return find(node, name)

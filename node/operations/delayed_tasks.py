@@ -40,7 +40,7 @@ BEGIN = DelayedCursor(Delayed(0, 0, 0), 0)
 PAUSED = DelayedCursor(Delayed(WHEN_RESUMED_MS, 0, 0), 0)
 """The tasks after this cursor wait for their queue to be resumed."""
 IN_LINES = DelayedCursor(Delayed(WHEN_ADMITTED_MS, 0, 0), 0)
-"""And those after this one for their value."""
+"""The tasks after this cursor wait in the line of their value."""
 
 
 def parse_cursor(after: str) -> DelayedCursor:

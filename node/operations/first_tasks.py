@@ -20,7 +20,7 @@ from oncekeeper.worker.messages import HandlerInfo
 WAIT_S = 2.0
 """How long a submit waits for the ledger to decide about its stored task."""
 BEHIND_S = 30.0
-"""If that was not enough, the nodes are behind with the log. Then the handler's submits do not wait for so long."""
+"""If that was not enough, the nodes are behind with the log. For this long, the handler's submits do not wait."""
 _LOOK_S_MIN, _LOOK_S_MAX = 0.002, 0.02
 
 
@@ -38,7 +38,7 @@ def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
 
 
 class FirstTasks:
-    """Both questions are only for handlers with ``is_unique``."""
+    """Call its methods only for handlers for which ``is_unique`` is true."""
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
@@ -65,10 +65,8 @@ class FirstTasks:
 
     def _is_undecided(self, task_id: TaskId) -> bool:
         ledger = self._node.ledger
-        return task_id not in ledger.values.places and ledger.describe(task_id).state in (
-            "new",
-            "unallocated",
-        )
+        has_place = task_id in ledger.values.places
+        return not has_place and ledger.describe(task_id).state in ("new", "unallocated")
 
     def _is_worth_waiting(self, info: HandlerInfo) -> bool:
         is_behind = time.monotonic() < self._behind_until.get(info.name, float("-inf"))

@@ -71,9 +71,8 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
     except InvalidSchedule:
         timing = None  # the schedule's own `error` says why
     overlap = node.ledger.overlap(name)
-    times = await asyncio.to_thread(
-        _past_times, known, overlap, timing
-    )  # it may have to go through many times
+    # In a thread, because it may have to go through many times.
+    times = await asyncio.to_thread(_past_times, known, overlap, timing)
     fired = {firing_id(name, at_ms): at_ms for at_ms in times}
     recent, silent = await _recent(node, known.timetable.handler)
     others = await node.with_log(partial(_submitted, name, [each for each in recent if each not in fired]))
@@ -110,9 +109,8 @@ def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set
         return set()
     # Any number of times may have been left out since the last task.
     last_ms = overlap.task_ms or known.fired_ms
-    count = min(
-        LOOKED_AT, known.fired + known.missed + overlap.skipped + LAST
-    )  # no counter has those of a pause
+    # LAST is added for the times of a pause, which no counter has.
+    count = min(LOOKED_AT, known.fired + known.missed + overlap.skipped + LAST)
     return {last_ms, *(timing.overdue(0, last_ms, count)[0] if timing is not None else ())}
 
 

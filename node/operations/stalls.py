@@ -217,11 +217,8 @@ class StallWatch:
 
     def _could_get_place(self, piece: TaskSlice) -> bool:
         """Whether the task's value has a free place, and no task of its handler waits with one."""
-        values, handler, info = (
-            self._node.ledger.values,
-            piece.batch.handler,
-            self._coordinator.lanes.info(piece),
-        )
+        values, handler = self._node.ledger.values, piece.batch.handler
+        info = self._coordinator.lanes.info(piece)
         rule = parse_rule(piece.batch.per if info is None else info.per)
         if rule is None or values.unclaimed.get((piece.partition, handler)):
             return False

@@ -41,7 +41,8 @@ def app_of(celery: Celery) -> App:
     wrong = []
     for task in celery.tasks.values():
         try:
-            runners.update([_declare(app, worker, TaskRunner(app, worker, task))])
+            name, runner = _declare(app, worker, TaskRunner(app, worker, task))
+            runners[name] = runner
         except InvalidHandler as error:
             wrong.append(str(error))
     if wrong:
@@ -91,8 +92,8 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
 
 
 def _retries_of(task: Any) -> int:
-    """Returns the handler's ``retries`` if Celery's retries use them up, too. Celery's own limit should come
-    first."""
+    """Returns the handler's ``retries`` for a task that is retried in place. Celery's retries use them up, too, so
+    they are more than Celery's own limit."""
     limits = (task.max_retries, getattr(task, "retry_kwargs", {}).get("max_retries") or 0)
     if None in limits:
         return _IN_PLACE_MAX

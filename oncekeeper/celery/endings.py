@@ -87,9 +87,11 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
         if not letter.handler.startswith(f"{APP}.") or _RAISED.match(letter.reason):
             return  # the worker that saw the failure has told Celery
         arguments = arguments_of(letter)
-        name = arguments.celery.get("headers", {}).get("task") or letter.handler.removeprefix(f"{APP}.")
-        name = runners[letter.handler].task.name if letter.handler in runners else name
-        error = WorkerLostError(letter.reason) if letter.handler in runners else NotRegistered(name)
+        if (runner := runners.get(letter.handler)) is not None:
+            name, error = runner.task.name, WorkerLostError(letter.reason)
+        else:
+            name = arguments.celery.get("headers", {}).get("task") or letter.handler.removeprefix(f"{APP}.")
+            error = NotRegistered(name)
         with (
             sending(app, worker.app.backend, arguments, current_task().id_text, True) as sends,
             sends.holding(),

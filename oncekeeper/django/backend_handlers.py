@@ -66,7 +66,7 @@ def declare(task: Any, sender: type) -> Declared:
         update(result, _return_value=value)
         return value
 
-    # So ``per`` names the parameters of the task's function, and no time of ours counts as an argument.
+    # ``per`` then names the parameters of the task's function, and ``unique`` does not compare ``enqueued_at``.
     run.oncekeeper_calls = partial(task.func, None) if task.takes_context else task.func  # type: ignore[attr-defined]
     options = dict(getattr(task.func, OPTIONS, {}))
     if (check := options.pop("check", None)) is not None:

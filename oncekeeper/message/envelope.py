@@ -73,7 +73,7 @@ _PRIORITY_FOLLOWS = "\tpriority="
 dead letter of a newer message, and a program that writes to the log cannot know which releases will read it. This
 way such a node runs the task with the priority of its handler."""
 _PER_FOLLOWS = "\tper="
-"""And its ``per``, before the ``priority``."""
+"""We write a task's ``per`` in the same way, before the ``priority``."""
 _PRIORITY = re.compile(r"0|-?(?:[1-9][0-9]?|100)")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS = timedelta(milliseconds=1)
