@@ -6,6 +6,7 @@ import json
 import re
 import threading
 import time
+from itertools import accumulate
 
 import pytest
 from confluent_kafka import Consumer, Producer
@@ -19,7 +20,15 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.kafka.log import KafkaLog, open_kafka
 from oncekeeper.log.port import Fetched, Gap, Item, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
-from tests.support.kafka_broker import admin, create_topic, delete_topics, limit_messages, produce, stored
+from tests.support.kafka_broker import (
+    admin,
+    batch_firsts,
+    create_topic,
+    delete_topics,
+    limit_messages,
+    produce,
+    stored,
+)
 
 HANGS_S = 60.0
 
@@ -154,23 +163,25 @@ def test_with_acks_1_programs_wait_for_the_leader_alone_and_nodes_for_all_replic
     program.close()
 
 
-def test_with_acks_1_marked_tasks_are_sent_one_request_at_a_time(
-    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("limit", [{"batch.size": "20000"}, {"batch.num.messages": "150"}])
+def test_each_part_of_marked_tasks_that_the_producer_gets_is_one_batch_of_the_broker(
+    kafka: Kafka, prefix: str, monkeypatch: pytest.MonkeyPatch, limit: dict[str, str]
 ) -> None:
-    opened(kafka.bootstrap(), prefix).close()
-    program = open_kafka(f"kafka://{kafka.bootstrap()}/{prefix}", settings={"acks": "1"})
-    program.append([run(1)])
-    made: list[str] = []
+    """Only a batch is stored all or none."""
+    log = opened(kafka.bootstrap(), prefix, settings={"linger.ms": "0", **limit})
+    handed: list[int] = []
 
-    def producer(settings: dict[str, str], **more: object) -> Producer:
-        made.append(settings["max.in.flight"])
-        return Producer(settings, **more)
+    class Counting(Producer):
+        def produce_batch(self, topic, messages, **more):
+            handed.append(len(messages))
+            return super().produce_batch(topic, messages, **more)
 
-    monkeypatch.setattr("oncekeeper.log.kafka.sender.Producer", producer)
-    for start in (10, 20):
-        program.append([replace(run(start, 10), per="account ordered=account")])
-    assert (made, sorted(all_ids(program))) == (["1"], [1, *range(10, 30)])
-    program.close()
+    monkeypatch.setattr("oncekeeper.log.kafka.sender.Producer", Counting)
+    (place,) = log.append([replace(run(1, 1000), per="account ordered=account")])
+    assert [each for item in all_items(log, place.partition) for each in item.batch.ids] == [*range(1, 1001)]
+    log.close()
+    assert len(handed) > 1
+    assert batch_firsts(kafka, f"{prefix}.q.default", place.partition) == [0, *accumulate(handed[:-1])]
 
 
 def test_places_are_told_exactly_also_where_two_write_at_once(kafka: Kafka, prefix: str) -> None:
@@ -281,3 +292,24 @@ def test_a_lower_limit_that_is_set_later_is_found_out(kafka: Kafka, prefix: str)
         log.append([run(3, queue="mail", body=body)])
     log.append([run(4, queue="mail")])
     log.close()
+
+
+def test_an_append_that_fails_in_the_middle_and_is_repeated_keeps_the_order_of_a_value(
+    kafka: Kafka, prefix: str
+) -> None:
+    """The broker refuses the second task, and would take the third."""
+    topic = f"{prefix}.q.mail"
+    opened(kafka.bootstrap(), prefix).close()
+    create_topic(kafka.bootstrap(), topic)
+    log = open_kafka(f"kafka://{kafka.bootstrap()}/{prefix}", settings={"batch.size": "4000"})
+    bodies = tuple(b'{"account":7,"x":"%b"}' % (b"y" * size) for size in (1, 5000, 1))
+    tasks = [replace(run(1, 3, "mail"), bodies=bodies, per="account ordered=account")]
+    log.append([run(100, queue="mail")])
+    limit_messages(kafka.bootstrap(), topic, 2000)
+    with pytest.raises(UnknownAppend, match="Message size too large"):
+        log.append(tasks)
+    limit_messages(kafka.bootstrap(), topic, 100_000)
+    log.append(tasks)
+    log.close()
+    ids = [json.loads(each.value())["id"] for each in stored(kafka.bootstrap(), topic)]
+    assert ids == ["100", "1", "1", "2", "3"]

@@ -293,14 +293,28 @@ def lose_tail(kafka: Kafka, topic: str, offsets: Mapping[int, int]) -> None:
 def cut_tail(kafka: Kafka, topic: str, offsets: Mapping[int, int]) -> None:
     """Shortens the files of a broker that does not run."""
     for partition, offset in offsets.items():
-        file = kafka.brokers[1].data / f"{topic}-{partition}" / f"{0:020}.log"
-        data = file.read_bytes()
-        at = 0
-        # Each batch begins with its first offset, and its length.
-        while struct.unpack_from(">q", data, at)[0] < offset:
-            at += 12 + struct.unpack_from(">i", data, at + 8)[0]
+        file = _first_file(kafka, topic, partition)
+        at = next(at for first, at in _batches(file) if first >= offset)
         with file.open("r+b") as opened:
             opened.truncate(at)
+
+
+def batch_firsts(kafka: Kafka, topic: str, partition: int) -> list[int]:
+    """Returns the first offset of each batch that the broker has stored."""
+    return [first for first, _ in _batches(_first_file(kafka, topic, partition))]
+
+
+def _first_file(kafka: Kafka, topic: str, partition: int) -> Path:
+    return kafka.brokers[1].data / f"{topic}-{partition}" / f"{0:020}.log"
+
+
+def _batches(file: Path) -> Iterator[tuple[int, int]]:
+    """Yields the first offset of each batch, and where the batch begins in the file."""
+    data, at = file.read_bytes(), 0
+    while at < len(data):
+        first, size = struct.unpack_from(">qi", data, at)
+        yield first, at
+        at += 12 + size
 
 
 def produce(

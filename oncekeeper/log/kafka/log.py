@@ -7,7 +7,7 @@ It has an admin client, a producer, and a consumer without a group. Each is made
 Kafka cannot do everything that the embedded log can:
 
 - It cannot store tasks in several partitions all or none. If only a part was stored, the call raises UnknownAppend,
-  and the caller can safely append the same ids again.
+  and the caller can safely append the same ids again. The tasks of a value keep their order even then (sender.py).
 - A person can set the group's positions back. Old tasks are then read again, and skipped, because the ledger knows
   that they were executed.
 - ``commit`` only works while the group has no members. Nodes commit as members of the group.
@@ -22,6 +22,7 @@ import random
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 from attrs import define, field
 
@@ -206,15 +207,17 @@ class KafkaLog:
         if not pieces:
             return []
         limit = min(self._limit(topic) for topic in (self._topics.default, *(piece[0] for piece in pieces)))
-        if any(piece.per for _, _, piece in pieces):
-            self._sender.keep_order()
         rows: list[PartitionRecords] = []
         try:
             for topic, _, piece in pieces:
                 self._check_size(piece, [topic])
             if lists:
                 self.keep_lists(lists)
-            self._sender.send(self._rows(pieces, rows), limit)
+            if any(piece.per for _, _, piece in pieces):
+                rows = self._row_of_each_partition(pieces)
+                self._sender.send_in_order(rows, limit)
+            else:
+                self._sender.send(self._rows(pieces, rows), limit)
         except LogUnusable as error:
             raise Unsent(str(error)) from error
         except (Unsent, UnknownAppend):
@@ -237,13 +240,26 @@ class KafkaLog:
     ) -> Iterator[PartitionRecords]:
         """Yields the rows one after the other, so that each is encoded while earlier ones are being sent."""
         for topic, partition, piece in pieces:
-            if piece.keys:
-                found = [{"key": key, "value": value} for key, value in messages(piece, self.ring)]
-            else:
-                found = [{"value": value} for _, value in messages(piece, self.ring)]
-            row = PartitionRecords(topic.name, partition, found)
+            row = PartitionRecords(topic.name, partition, self._records(piece))
             rows.append(row)
             yield row
+
+    def _row_of_each_partition(
+        self, pieces: Sequence[tuple[Topic, int, TaskBatch]]
+    ) -> list[PartitionRecords]:
+        """The tasks are encoded when it is their turn."""
+        together: dict[Place, list[TaskBatch]] = {}
+        for topic, partition, piece in pieces:
+            together.setdefault((topic.name, partition), []).append(piece)
+        return [
+            PartitionRecords(*place, chain.from_iterable(map(self._records, some)))
+            for place, some in together.items()
+        ]
+
+    def _records(self, piece: TaskBatch) -> list[dict[str, bytes | None]]:
+        if piece.keys:
+            return [{"key": key, "value": value} for key, value in messages(piece, self.ring)]
+        return [{"value": value} for _, value in messages(piece, self.ring)]
 
     def _appended(self, row: PartitionRecords) -> Iterator[Appended]:
         """Yields where the tasks of a row were stored. There may be several places, because records of other

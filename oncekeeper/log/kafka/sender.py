@@ -6,6 +6,11 @@ and again, and stops at the first failure.
 
 If the brokers refused all records (no permission, too large, …) and there was no other error, nothing was stored,
 and the call raises Unsent. After a timeout the records may be stored or not, so the call raises UnknownAppend.
+
+A failure can leave a gap: librdkafka gives up a batch that was refused or has timed out, and sends the next ones.
+If the caller then repeats the call, the first records stand behind later ones. Neither idempotence nor
+``enable.gapless.guarantee`` prevents that after a timeout. But a broker stores a batch all or none. So
+``send_in_order`` gives the producer one batch of each partition, and the next only when that one is confirmed.
 """
 
 from __future__ import annotations
@@ -33,6 +38,11 @@ PROBE_S = 2.0
 BUFFERED_MAX = 100_000
 BUFFERED_KB_MAX = 65_536
 BATCH_BYTES = 1_000_000  # librdkafka's default
+BATCH_RECORDS = 10_000  # librdkafka's default
+_BATCH_SPARE_BYTES = (
+    2048  # more than the headers of a request and its batch, which count as a part of the batch
+)
+_RECORD_SPARE_BYTES = 64  # more than a record needs beside its key and value
 _TURN_S = 0.2  # wait in short steps, because Ctrl-C is only noticed between them
 
 # With these errors a broker did not store the records, or the client did not send them.
@@ -59,7 +69,7 @@ class PartitionRecords(msgspec.Struct):
 
     topic: str
     partition: int
-    messages: list[dict[str, Any]]
+    messages: Iterable[dict[str, Any]]
     offsets: list[int] = []
 
 
@@ -76,6 +86,9 @@ class _Call:
     @property
     def confirmed(self) -> int:
         return sum(map(len, self.settled))
+
+    def is_settled(self) -> bool:
+        return self.confirmed + self.failed >= self.handed
 
     def noting(self) -> tuple[list[int], Note]:
         """Returns a list of offsets, and the callback that fills it. The callback runs for every record, so it must
@@ -111,7 +124,8 @@ class Sender:
         self._timeout_ms = send_timeout_ms
         self._producer: Producer | None = None
         self._limit = 0
-        self._in_order: dict[str, str] = {}
+        self._batch_bytes = self._batch_records = 0
+        self._lingering: dict[str, str] = {}
 
     def send(self, rows: Iterable[PartitionRecords], message_bytes_max: int) -> None:
         """Stores the records of every row. Raises Unsent or UnknownAppend.
@@ -121,8 +135,30 @@ class Sender:
         with self._call(message_bytes_max) as (producer, call):
             for row in rows:
                 row.offsets, note = call.noting()
-                if not self._hand_over(producer, call, row, note):
+                left, row.messages = list(row.messages), ()
+                if not self._hand_over(producer, call, row, left, note, self._wait_for_room):
                     break
+
+    def send_in_order(self, rows: Iterable[PartitionRecords], message_bytes_max: int) -> None:
+        """Like ``send``, but a record is stored only if all before it in its row are. Each row must have a
+        partition of its own."""
+        if not self._lingering:
+            # The producer must not send the first part of a batch while it gets the rest. ``flush`` ends the wait.
+            self._lingering = dict.fromkeys(
+                ("linger.ms", "queue.buffering.max.ms"), str(self._timeout_ms // 2)
+            )
+            self._discard()
+        with self._call(message_bytes_max) as (producer, call):
+            turns = []
+            for row in rows:
+                row.offsets, note = call.noting()
+                turns.append((row, note, _in_batches(row.messages, self._batch_records, self._batch_bytes)))
+            while batches := [(row, note, batch) for row, note, rest in turns if (batch := next(rest, None))]:
+                for row, note, batch in batches:
+                    if not self._hand_over(producer, call, row, batch, note, self._wait_for_all):
+                        return
+                if not self._wait_for_all(producer, call):
+                    return
 
     def send_each(self, records: Iterable[Mapping[str, Any]], message_bytes_max: int) -> None:
         """Like ``send``, but for records with headers. Each is given as the arguments of ``Producer.produce``."""
@@ -131,13 +167,6 @@ class Sender:
             for record in records:
                 if not self._hand_over_one(producer, call, record, note):
                     break
-
-    def keep_order(self) -> None:
-        """From now on no record overtakes an earlier one of its partition. An idempotent producer ensures that by
-        itself. With acks=1 only one request may be under way, because a request that is sent again comes later."""
-        if not (self._settings.acks_all or self._in_order):
-            self._in_order = {"max.in.flight": "1"}
-            self._discard()
 
     def close(self) -> None:
         self._discard()
@@ -150,7 +179,7 @@ class Sender:
         try:
             yield producer, call
             whole = not call.failures
-            self._wait(producer, call, lambda: call.confirmed + call.failed >= call.handed)
+            self._wait(producer, call, call.is_settled)
         except KafkaException as error:
             # The client raises a fatal error, such as a refused producer id, from whatever call comes next.
             whole = False
@@ -174,10 +203,17 @@ class Sender:
                 return
             producer.flush(_TURN_S)  # sends at once, without waiting for linger.ms
 
-    def _hand_over(self, producer: Producer, call: _Call, row: PartitionRecords, note: Note) -> bool:
-        """Gives the records of a row to the producer. Returns False after a failure: then nothing more must be
-        sent."""
-        left, row.messages = row.messages, []
+    def _hand_over(
+        self,
+        producer: Producer,
+        call: _Call,
+        row: PartitionRecords,
+        left: list[dict[str, Any]],
+        note: Note,
+        wait: Callable[[Producer, _Call], bool],
+    ) -> bool:
+        """Gives records of a row to the producer, and calls ``wait`` when its buffer is full. Returns False after a
+        failure: then nothing more must be sent."""
         while left:
             try:
                 taken = producer.produce_batch(row.topic, left, partition=row.partition, on_delivery=note)
@@ -187,7 +223,7 @@ class Sender:
                 call.fail(error.args[0])
                 return False
             call.handed += taken
-            if taken < len(left) and not self._wait_for_room(producer, call):
+            if taken < len(left) and not wait(producer, call):
                 return False
             if taken:
                 left = _refused(left, call) if taken < len(left) else []
@@ -218,6 +254,12 @@ class Sender:
             call.fail(KafkaError(KafkaError._TIMED_OUT))
         return not call.failures
 
+    def _wait_for_all(self, producer: Producer, call: _Call) -> bool:
+        self._wait(producer, call, call.is_settled)
+        if not call.is_settled():
+            call.fail(KafkaError(KafkaError._TIMED_OUT))
+        return not call.failures
+
     # --- the producer -------------------------------------------------------------------------------------------
 
     def _ready(self, message_bytes_max: int) -> Producer:
@@ -236,9 +278,13 @@ class Sender:
     def _make(self, limit: int) -> Producer:
         given = self._settings.producer(self._address.servers)
         try:
-            batch_bytes = int(given.get("batch.size", BATCH_BYTES))
+            # The broker applies its limit for one message to the whole batch.
+            self._batch_bytes = max(1, min(int(given.get("batch.size", BATCH_BYTES)), limit))
+            self._batch_records = int(given.get("batch.num.messages", BATCH_RECORDS))
         except ValueError:
-            raise LogUnusable(f"{self._address}: kafka settings: batch.size must be a number") from None
+            raise LogUnusable(
+                f"{self._address}: kafka settings: batch.size must be a number, and so must batch.num.messages"
+            ) from None
         ours = {
             "linger.ms": "5",
             "queue.buffering.max.messages": str(BUFFERED_MAX),
@@ -247,14 +293,14 @@ class Sender:
         fixed = {
             # The brokers decide about a single record, because the topics' limits differ and may be raised.
             "message.max.bytes": str(BUFFERED_KB_MAX * 1024),
-            # The broker applies its limit for one message to the whole batch.
-            "batch.size": str(max(1, min(batch_bytes, limit))),
+            "batch.size": str(self._batch_bytes),
+            "batch.num.messages": str(self._batch_records),
             "enable.idempotence": self._settings.acks_all,
             "message.timeout.ms": str(self._timeout_ms),
             "error_cb": self.words.note,
         }
         try:
-            return Producer({**ours, **given, **fixed, **self._in_order}, logger=_quiet)
+            return Producer({**ours, **given, **fixed, **self._lingering}, logger=_quiet)
         except (KafkaException, ValueError, TypeError) as error:
             raise LogUnusable(
                 f"{self._address}: kafka settings: {self._settings.clean(in_words(error))}"
@@ -302,6 +348,22 @@ class Sender:
         raise UnknownAppend(
             f"{self._address}: {call.confirmed} tasks are confirmed, the others are not: {why}"
         )
+
+
+def _in_batches(
+    messages: Iterable[dict[str, Any]], records_max: int, bytes_max: int
+) -> Iterator[list[dict[str, Any]]]:
+    """Divides messages into parts that librdkafka sends as one batch each."""
+    batch: list[dict[str, Any]] = []
+    size = _BATCH_SPARE_BYTES
+    for message in messages:
+        more = len(message["value"]) + len(message.get("key") or b"") + _RECORD_SPARE_BYTES
+        if batch and (size + more > bytes_max or len(batch) >= records_max):
+            yield batch
+            batch, size = [], _BATCH_SPARE_BYTES
+        batch.append(message)
+        size += more
+    yield batch
 
 
 def _refused(messages: list[dict[str, Any]], call: _Call) -> list[dict[str, Any]]:
