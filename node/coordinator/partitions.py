@@ -94,6 +94,8 @@ class _Partition:
     committed: int
     reading: bool = False
     is_held: bool = False
+    last_offset: int = 0
+    """Where the last read began, unless it was a second read."""
     reads_little: bool = False
     """Whether the last read had many tasks with a rule for their value."""
     exhausted: bool = False
@@ -327,7 +329,7 @@ class Partitions:
         else:
             # A small read may have stopped before a large row.
             partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
-            partition.next_offset = event.next_offset
+            partition.last_offset, partition.next_offset = partition.next_offset, event.next_offset
         return True
 
     def had_rules(self, number: int, tasks: int) -> None:
@@ -338,6 +340,11 @@ class Partitions:
         """Reads nothing more of the partition while tasks of the last read must not be overtaken."""
         if self.is_current(number, epoch):
             self._owned[number].is_held = holds
+
+    def read_to(self, number: int) -> int:
+        """Returns the offset below which all tasks with a rule for their value were read and sorted."""
+        partition = self._owned[number]
+        return partition.last_offset if partition.is_held else partition.next_offset
 
     def read_again(self, number: int) -> LineName | None:
         """Returns the line for which the partition was read last, if that was a second read."""

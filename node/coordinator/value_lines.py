@@ -324,6 +324,13 @@ class ValueLines:
         owned.wanted.pop(line.number, None)
         self._forget_if_done(owned, line)
 
+    def put_off(self, line: ValueLine) -> None:
+        """The line's next task cannot be read. The line leaves the memory, and the next sweep tries again."""
+        self._cut(line, 0)
+        line.is_leaving = True
+        self.touch(line)
+        self._shelf(self.owned[line.partition], line.number).sweep_by(self.now_ms + self._settings.sweep_ms)
+
     def _forget_if_done(self, owned: OwnedLines, line: ValueLine) -> None:
         if not (line.writing or line.is_ready or line.is_asking) and line.load_to is None:
             del owned.lines[line.number]

@@ -1,11 +1,18 @@
-"""Decides which lines of values (value_lines.py) are loaded from the store next, and sweeps the shelves (pure)."""
+"""Decides which lines of values (value_lines.py) are loaded from the store next, and sweeps the shelves (pure).
+
+A load ends before a row that is *ahead* of the tasks that this node has read from the log. The partition's former
+owner may have stored the tail of a line, and lost its head with its memory. That head is only in the log, and the
+tail must not overtake it.
+
+A load also ends before a row whose encryption key is missing. That row holds back only its own line.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import groupby, islice
 
-from attrs import define
+from attrs import define, field
 
 from oncekeeper.log.delay_port import Delayed, shelf_of
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
@@ -22,6 +29,16 @@ CROWDED_SWEEP_MS = 1_000
 handlers."""
 
 
+@define(eq=False)
+class _Ahead:
+    """The lines of one partition whose next rows are ahead."""
+
+    epoch: int
+    log_end: int = ALL
+    lines: dict[int, ValueLine] = field(factory=dict)
+    read_to: int = 0  # at the last look at these lines
+
+
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
@@ -29,10 +46,13 @@ class ValueLoads:
     _lines: ValueLines
 
     _crowded_sweep_ms = 0
+    _ahead: dict[int, _Ahead] = field(factory=dict, init=False)
 
     def loads(self, may_load: bool) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for owned in self._lines.owned.values() if may_load else ():
+            if (ahead := self._ahead.get(owned.partition)) is not None and ahead.lines:
+                self._want_reached(owned)
             if owned.is_loading or not (owned.wanted or owned.shelves):
                 continue
             lines = list(islice(owned.wanted.values(), 2 * self._settings.sweep_rows))
@@ -43,8 +63,32 @@ class ValueLoads:
                 wanted.sort(key=lambda each: each.number)
                 yield LoadLines(owned.partition, owned.epoch, tuple(wanted), self._settings.sweep_rows, sweep)
 
+    def _ahead_of(self, owned: OwnedLines) -> _Ahead:
+        ahead = self._ahead.get(owned.partition)
+        if ahead is None or ahead.epoch != owned.epoch:
+            ahead = self._ahead[owned.partition] = _Ahead(owned.epoch)
+        return ahead
+
+    def _read_to(self, owned: OwnedLines) -> int:
+        """Returns the offset beyond which rows are ahead. No read reaches rows that are beyond the end of the log,
+        as after Kafka's topic was made anew."""
+        read_to = self._partitions.read_to(owned.partition)
+        return ALL if read_to >= self._ahead_of(owned).log_end else read_to
+
+    def _want_reached(self, owned: OwnedLines) -> None:
+        ahead, read_to = self._ahead_of(owned), self._read_to(owned)
+        if read_to != ahead.read_to:
+            ahead.read_to = read_to
+            for line in [line for line in ahead.lines.values() if line.known_to <= read_to]:
+                del ahead.lines[line.number]
+                if self._lines.has(line) and not line.is_leaving:
+                    owned.wanted[line.number] = line
+
     def _wanted(self, owned: OwnedLines, line: ValueLine) -> LineWanted | None:
         del owned.wanted[line.number]
+        if self._read_to(owned) < line.known_to < ALL:
+            self._ahead_of(owned).lines[line.number] = line
+            return None
         holders = self._lines.holders_behind(line)
         if line.known_to == ALL or not line.begin_load():
             return None  # it is examined again when the write or the load is done
@@ -58,6 +102,8 @@ class ValueLoads:
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
         if self._partitions.is_paused(owned.partition):
             return None
+        if len(self._ahead_of(owned).lines) >= self._settings.sweep_rows:
+            return None  # further lines would probably only wait in memory, too
         for first, shelf in owned.shelves.items():
             if not shelf.wants_sweep(self._lines.now_ms):
                 continue
@@ -83,11 +129,20 @@ class ValueLoads:
         if owned is None or owned.epoch != load.epoch or self._lines.store is None:
             return []
         owned.is_loading = False
-        for wanted, end in zip(load.lines, event.ends, strict=True):
-            line = owned.lines[wanted.number]
+        self._ahead_of(owned).log_end = event.log_end
+        read_to = self._read_to(owned)
+        ends = {wanted.number: end for wanted, end in zip(load.lines, event.ends, strict=True)}
+        for row in (*event.locked, *(row for row, _ in event.found if row.offset > read_to)):
+            ends[row.line] = min(ends[row.line], row.offset)
+        for number, end in ends.items():
+            line = owned.lines[number]
             line.loaded(end)
             self._lines.touch(line)
-        found = self._lines.store.take_in_hand(event.found, load.epoch)
+        for row in event.locked:
+            if (line := owned.lines[row.line]).head is None:
+                self._lines.put_off(line)  # the tasks that were fetched wake it again
+        reached = (each for each in event.found if each[0].offset <= read_to)
+        found = self._lines.store.take_in_hand(reached, load.epoch)
         if load.sweep is not None:
             self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self._lines.store)
         return found

@@ -35,6 +35,7 @@ class ValueShelf:
         self.heavy: set[str] = set()
         """The same for handlers whose bodies took too much memory."""
         self._lines = 0
+        self._is_urgent = False
 
     def note(self, number: int) -> None:
         """The line is in the store, and no longer in memory."""
@@ -46,13 +47,18 @@ class ValueShelf:
     def may_have(self, number: int) -> bool:
         return number >= self._known_to or self.is_noted(number)
 
+    def sweep_by(self, round_ms: int) -> None:
+        """A line must be opened again at this time, or soon after the present sweep, however many lines there
+        are."""
+        self.round_ms, self._is_urgent = min(self.round_ms, round_ms), True
+
     def wants_sweep(self, now_ms: int) -> bool:
         return self.cursor is not None or self.is_due or now_ms >= self.round_ms
 
     def next_numbers(self) -> tuple[int, int]:
         """Begins a sweep if there is none. Returns the numbers that it has not gone through."""
         if self.cursor is None:
-            self.cursor, self.is_due, self._lines = self.first, False, 0
+            self.cursor, self.is_due, self._lines, self._is_urgent = self.first, False, 0, False
             self._fresh = bitarray(BITS)
         return self.cursor, self.last
 
@@ -63,7 +69,8 @@ class ValueShelf:
         self._known_to = max(self._known_to, self.last + 1 if cursor is None else cursor)
         if cursor is None:
             self._bits = self._fresh
-            self.round_ms = now_ms + min(max(round_ms_min, self._lines * ROUND_MS_PER_LINE), ROUND_MS_MAX)
+            pause_ms = 0 if self._is_urgent else self._lines * ROUND_MS_PER_LINE
+            self.round_ms = now_ms + min(max(round_ms_min, pause_ms), ROUND_MS_MAX)
 
     @property
     def is_empty(self) -> bool:

@@ -48,6 +48,11 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     ends: tuple[int, ...]
     """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
     swept: tuple[Delayed, ...]
+    locked: tuple[Delayed, ...] = ()
+    """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
+    of its line."""
+    log_end: int = ALL
+    """Where the partition ended at some time after this node got it, if the store may have rows beyond that."""
 
 
 def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:

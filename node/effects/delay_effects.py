@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from attrs import define, field
+from msgspec.structs import replace
 
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
@@ -21,6 +22,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import RELOAD_MS, answer_of_store
 from oncekeeper.node.coordinator.resumed import is_look
+from oncekeeper.node.coordinator.value_store import ALL, load_lines
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart
 
@@ -35,22 +37,33 @@ class OpenRows:
     """Wraps the store, and leaves out due tasks whose encryption key is missing, so that the other tasks can run.
 
     If a row is left out, the coordinator assumes that somebody has moved it. The row stays in the store, and
-    the coordinator finds it again after RELOAD_MS.
+    the coordinator finds it again after RELOAD_MS. The rest of a value's line must not overtake such a row, so it
+    is left out, too, and ``locked`` names the row.
     """
 
-    def __init__(self, store: DelayStore, tell: Callable[[KeyMissing], None]) -> None:
+    def __init__(
+        self, store: DelayStore, tell: Callable[[KeyMissing], None], has_lines: bool = False
+    ) -> None:
         self._store = store
+        self._has_lines = has_lines
         self._tell = tell
+        self.due, self.standing = store.due, store.standing
+        self.locked: dict[int, Delayed] = {}
+        """By the number of its line."""
 
     def fetch(self, rows: Sequence[Delayed], bytes_max: int = 0) -> FetchedRows:
+        if self.locked:
+            rows = [row for row in rows if row.line not in self.locked]
         try:
-            return self._store.fetch(rows, bytes_max)
+            return self._store.fetch(rows, bytes_max) if rows else []
         except KeyMissing as error:
             if len(rows) > 1:
                 half = len(rows) // 2
                 halves = rows[:half], rows[half:]
                 return fetched_up_to(bytes_max, (self.fetch(some, bytes_max) for some in halves))
             self._tell(error)
+            if self._has_lines:
+                self.locked[rows[0].line] = rows[0]
             return []
 
     def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
@@ -58,6 +71,14 @@ class OpenRows:
             return self._store.enqueue(rows)
         except KeyMissing:
             return self._store.enqueue([row for row in rows if self.fetch([row])])
+
+
+def load_open_lines(
+    store: DelayStore, load: m.LoadLines, tell: Callable[[KeyMissing], None]
+) -> m.LinesLoaded:
+    rows = OpenRows(store, tell, has_lines=True)
+    loaded = load_lines(cast(DelayStore, rows), load)
+    return replace(loaded, locked=tuple(rows.locked.values()))
 
 
 @define(eq=False, slots=False)
@@ -74,6 +95,9 @@ class DelayEffects:
     _locked_ms = 0.0  # when a row was left out last
     _asked_epoch = 0
     _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
+    _ends: dict[int, int] = field(factory=dict, init=False)
+    """Where Kafka's partitions ended, at a time when this node had got those up to ``_ends_epoch``."""
+    _ends_epoch = 0
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _writing: set[int] = field(factory=set, init=False)
 
@@ -90,8 +114,9 @@ class DelayEffects:
 
     def may_lag(self, effect: m.LoadDue | m.LoadLines) -> bool:
         """Whether the read may miss rows that the partition's former owner has stored, because they are not in our
-        index yet. Then an ordered task could overtake them."""
-        if self._log.group is None or effect.epoch <= self._current_epoch:
+        index yet. Then an ordered task could overtake them. A load of lines also needs the end of its partition."""
+        known = self._ends_epoch if isinstance(effect, m.LoadLines) else self._current_epoch
+        if self._log.group is None or effect.epoch <= known:
             return False
         self._asked_epoch = max(self._asked_epoch, effect.epoch)
         return isinstance(effect, m.LoadLines) or is_look(effect)
@@ -104,18 +129,26 @@ class DelayEffects:
                     CATCH_UP_S
                 )  # if it fails, reads fail until the index is current
                 self._current_epoch = epoch
+            if isinstance(effect, m.LoadLines) and effect.epoch > self._ends_epoch:
+                epoch = self._current_epoch
+                self._ends, self._ends_epoch = await self._patient.run(lambda log: log.ends()), epoch
         self.look(effect)
 
     def look(self, effect: m.StoreRead) -> None:
         self._log.ask(
-            lambda log: answer_of_store(self._store(log, effect), effect),
+            lambda log: self._answer(log, effect),
             lambda event: self._seen(effect, event),
             lambda error: self._failed(effect, error),
         )
 
-    def _store(self, log: object, effect: object) -> DelayStore:
+    def _answer(self, log: object, effect: m.StoreRead | m.Defer | m.MoveDelayed | m.EnqueueDue) -> m.Event:
         store = store_of(log)
-        return cast(DelayStore, OpenRows(store, self._locked)) if isinstance(effect, _DUE) else store
+        if isinstance(effect, m.LoadLines):
+            loaded = load_open_lines(store, effect, self._locked)
+            return replace(loaded, log_end=self._ends.get(effect.partition, ALL))
+        if isinstance(effect, _DUE):
+            store = cast(DelayStore, OpenRows(store, self._locked))
+        return answer_of_store(store, effect)
 
     def _locked(self, error: KeyMissing) -> None:
         """Shows a note that a key is missing. The note is removed when no row has needed the key for some time. Any
@@ -146,7 +179,7 @@ class DelayEffects:
         self._writes += 1
         number = self._writes
         self._writing.add(number)
-        event = await self._patient.run(lambda log: answer_of_store(self._store(log, effect), effect))
+        event = await self._patient.run(lambda log: self._answer(log, effect))
         self._writing.discard(number)
         self._crash.reached("after_defer", is_defer)
         self._feed(event)

@@ -6,12 +6,15 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import Deferral, has_no_time, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.value_store import load_lines
+from oncekeeper.node.effects.delay_effects import load_open_lines
 from oncekeeper.raft.ledger.commands import AllocateIds, PutQueue
-from tests.property.test_value_lines import ORDERED, TIGHT, ValueWorld, never_fails
+from tests.property.test_value_lines import ORDERED, TIGHT, SlowStoreNode, ValueWorld, never_fails
 from tests.support.coordinated import PARTITIONS, handler
 
 
@@ -116,3 +119,100 @@ def test_large_tasks_of_many_values_leave_room_for_other_handlers(monkeypatch, i
     world.propose((PutQueue("default", False),))
     world.check_end()
     assert len(world.effects) == 201
+
+
+def with_tails_in_the_store(monkeypatch):
+    """Returns a world whose node has died with the heads of twelve lines in its memory."""
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
+    world.work(2)
+    node = world.nodes["n1"]
+    for value in range(12):
+        world.put("app.book", [value] * 6)
+    while node.late:
+        node.store_step()
+    node.kill()
+    assert 0 < sum(world.log.delays.counts().values()) < 72
+    return world
+
+
+def store_in_line(world, task_id):
+    (found,) = world.log.find(task_id)
+    number = when_admitted(value_keys(ORDERED, "app.book", found.batch.bodies)[0])
+    world.log.delays.defer([Deferral(found.partition, found.offset, number, "run", found.batch)])
+
+
+def answer_loads(monkeypatch, answer):
+    """From now on ``answer`` gives the store's answers to the loads of lines."""
+    perform = SlowStoreNode.perform
+    monkeypatch.setattr(
+        SlowStoreNode,
+        "perform",
+        lambda node, each: (
+            node.late.append(answer(each)) if isinstance(each, m.LoadLines) else perform(node, each)
+        ),
+    )
+
+
+@pytest.mark.parametrize("read_tasks", [0, 1, 7])
+def test_the_stored_tail_of_a_line_does_not_overtake_a_head_that_is_not_read_yet(monkeypatch, read_tasks):
+    world = with_tails_in_the_store(monkeypatch)
+    read = world.log.read
+
+    def slow(partition, offset, tasks_max, bytes_max):
+        items = read(partition, offset, tasks_max, bytes_max) if offset < read_tasks else []
+        return [msgspec.structs.replace(item, batch=item.batch.part(0, 1)) for item in items[:1]]
+
+    with monkeypatch.context() as slowly:
+        slowly.setattr(world.log, "read", slow)
+        world.start("n1")
+        world.work(30)
+    world.read()
+    world.check_end()
+    assert [world.starts_of(value) for value in range(12)] == [[*range(at, at + 6)] for at in range(1, 73, 6)]
+
+
+def test_stored_tasks_beyond_the_end_of_a_topic_that_was_made_anew_run(monkeypatch):
+    never_fails(monkeypatch)
+    world = KafkaWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.nodes["n1"].kill()
+    store, (_, task_id) = world.log.delays, world.put("app.book", [7, 7])
+    store_in_line(world, task_id)
+    monkeypatch.setattr(world.log, "read", lambda *_: [])
+    answer_loads(monkeypatch, lambda load: msgspec.structs.replace(load_lines(store, load), log_end=0))
+    world.start("n1")
+    world.work(3)
+    assert world.effects == {task_id: 1}
+
+
+@pytest.mark.parametrize("locked_at", [0, 2])
+def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatch, locked_at):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=TIGHT)
+    world.nodes["n1"].kill()
+    store, told = world.log.delays, []
+    for value in [*range(12)] * 4:
+        store_in_line(world, *world.put("app.book", [value]))
+    world.log.commit(world.log.ends())
+    ids, fetch = [1, 13, 25, 37], store.fetch
+    (locked,) = store.find(ids[locked_at])
+
+    def without_key(rows, bytes_max=0):
+        if locked in rows:
+            raise KeyMissing("key 1 is missing")
+        return fetch(rows, bytes_max)
+
+    answer_loads(monkeypatch, lambda load: load_open_lines(store, load, told.append))
+    with monkeypatch.context() as lacking:
+        lacking.setattr(store, "fetch", without_key)
+        world.start("n1")
+        later = world.put("app.book", [0])
+        world.work(70)
+        assert [len(world.starts_of(value)) for value in range(1, 12)] == [4] * 11
+        assert world.starts_of(0) == ids[:locked_at]
+        told.clear()
+        world.work(TIGHT.sweep_ms // 100 + 1)
+        assert 1 <= len(told) <= 2, "each sweep tries again, and renews the note for people"
+    world.work(TIGHT.sweep_ms // 100 + 10)
+    assert world.starts_of(0) == ids + later
+    world.check_end()
