@@ -24,6 +24,7 @@ import oncekeeper.node.leader.version_raiser
 import oncekeeper.node.node
 import oncekeeper.node.operations.reschedule
 import oncekeeper.node.pools.pools
+import oncekeeper.node.pools.pulled
 import oncekeeper.node.pools.slot
 import oncekeeper.node.pools.supervisor
 import oncekeeper.node.pools.watchdog
@@ -85,6 +86,12 @@ def _library_clock() -> float:
     return float(current.loop.time())
 
 
+def _rss_bytes(pid: int) -> int:
+    """A simulated worker takes no memory. A real process on this machine may have the same pid, and its size would
+    decide when the node looks at its workers again."""
+    return 0
+
+
 def _value_settings(draw: random.Random) -> ValueSettings:
     """Returns the usual bounds for the lines of values, or such small ones that lines go to the store and come back
     all the time."""
@@ -114,6 +121,10 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.pools.watchdog, "time", MachineTime),
         (oncekeeper.node.pools.supervisor, "WorkerProcess", SimulatedWorkerProcess),
         (oncekeeper.node.pools.slot, "time", MachineTime),
+        (oncekeeper.node.pools.pulled, "time", MachineTime),
+        (oncekeeper.node.pools.pools, "rss_bytes", _rss_bytes),
+        (oncekeeper.node.pools.supervisor, "rss_bytes", _rss_bytes),
+        (oncekeeper.node.pools.watchdog, "rss_bytes", _rss_bytes),
         (oncekeeper.node.chaos_hooks, "die", _die),
         (oncekeeper.message.times, "time", MachineTime),
         # These times are shortened by the same factor as the session timeout of a simulated run.

@@ -30,6 +30,7 @@ from oncekeeper.log.port import Unsent
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.effects.performer import Performer
+from tests.support.machine_calls import machine_calls
 
 ROOT = Path(__file__).resolve().parents[2]
 SEARCHED = 200
@@ -186,6 +187,42 @@ def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_see
             check=True,
         )
         assert there.stdout.strip().split(",") == here
+
+
+HARMLESS = {
+    # The log in memory has no file, and never waits for a lock. It replaces its random first partition by 0.
+    "log.embedded.file.needs_checkpoint",
+    "log.embedded.log.__init__",
+    "log.embedded.log._begin",
+    "log.embedded.log._identity",
+    "log.embedded.log._query",
+    "log.tables.log.__init__",
+    # They compare the pid with itself, or keep it and the host's name for people to read.
+    "client._start",
+    "host.fork_safety.check",
+    "node.local_api.identity",
+    "submits.owned.__init__",
+    "submits.owned.is_of_this_process",
+    # Their clocks matter only for a warning, for a handler's threads, and for a log that is out of reach.
+    "submits.owned._warn_if_late",
+    "submits.owned.outliving",
+    "worker.results.has_returned",
+    # The random text only tells one mark from another.
+    "submits.owned_records.mark_of",
+}
+"""The functions that may ask the real machine in a simulated run, because its answer decides nothing."""
+
+
+def test_nothing_of_the_real_machine_decides_what_happens_in_a_run():
+    """If this fails, give the function a stand-in in chaos/simulation/patches.py."""
+    with machine_calls() as calls:
+        reports = [
+            run_seed(1, RunOptions(members=True)),
+            run_seed(9, RunOptions(values=True, workers=2, writer=True, dependents=True)),
+        ]
+    assert [report.violations for report in reports] == [[], []]  # a violation ends a run early
+    assert {function: call for function, call in calls.items() if function not in HARMLESS} == {}
+    assert "log.embedded.log._query" in calls  # the calls are seen
 
 
 @contextlib.contextmanager
