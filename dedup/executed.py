@@ -85,9 +85,7 @@ class ExecutedSet:
         """Returns which of ``ids`` are executed, in their order, as (count, executed).
 
         Neighbouring spans differ."""
-        spans: Spans = []
-        for start, count in ids.runs:
-            self._ranges.read(start, count, spans)
+        spans = self._ranges.spans(ids.runs)
         if ids.keys:
             _extend_by_bits(spans, self._known(ids.keys, self._hashes(ids.keys)))
         return spans

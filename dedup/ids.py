@@ -43,7 +43,10 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
 
     def __iter__(self) -> Iterator[TaskId]:
         for start, count in self.runs:
-            yield from range(start, start + count)
+            if count == 1:  # scattered ids, for which a range would take most of the time
+                yield start
+            else:
+                yield from range(start, start + count)
         yield from self.keys
 
     def part(self, at: int, count: int) -> Ids:

@@ -130,6 +130,10 @@ class Container:
         return after - (before if first % 2 == 0 else -before)
 
     def _add_to_bits(self, bits: bitarray, low: int, high: int) -> int:
+        if high - low == 1 and 0 < low < _LOW and not bits[low]:  # usual in a bitmap of scattered ids
+            bits[low] = 1
+            self.run_count += 1 - bits[low - 1] - bits[high]
+            return 1
         new = high - low - bits.count(1, low, high)
         if new:
             # Count runs by their starts. All runs that start in [low, high] become one run, which also joins a run
@@ -188,6 +192,19 @@ class RangeSet:
                 new += self._add_within(last, 0, high)
         self.count += new
         return new
+
+    def spans(self, runs: Iterable[tuple[int, int]]) -> Spans:
+        """Returns which ids of the runs are in the set, in their order."""
+        spans: Spans = []
+        index, container = -1, None
+        for start, count in runs:
+            if count != 1:
+                self.read(start, count, spans)
+                continue
+            if start >> _SHIFT != index:
+                index, container = start >> _SHIFT, self._containers.get(start >> _SHIFT)
+            extend(spans, 1, container is not None and (container is FULL or container.has(start & _LOW)))
+        return spans
 
     def read(self, start: int, count: int, spans: Spans) -> None:
         """Appends to ``spans`` which ids of this run are in the set."""
@@ -252,8 +269,6 @@ class RangeSet:
     def _read_within(container: Container | None, low: int, count: int, spans: Spans) -> None:
         if container is None or container is FULL:
             extend(spans, count, container is FULL)
-        elif count == 1:
-            extend(spans, 1, container.has(low))
         else:
             container.read(low, low + count, spans)
 

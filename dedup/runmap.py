@@ -9,19 +9,24 @@ Runs never overlap, none is empty, and two runs that touch have unequal values. 
 representation, whatever the order of operations, and ``items`` may feed a digest that replicas compare.
 
 A splice moves the tails of three lists. That takes about 14 us at 100,000 runs. Only ids that are scattered one by
-one produce so many runs, so the lists are not divided into chunks.
+one produce so many runs, so the lists are not divided into chunks. Many runs that lie near each other share one
+such move.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import groupby
 from typing import Generic, TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId
 
 V = TypeVar("V")
 W = TypeVar("W")
+Runs = tuple[tuple[int, int], ...]
+MANY_RUNS = 16
 
 
 class RunMap(Generic[V]):
@@ -53,9 +58,7 @@ class RunMap(Generic[V]):
 
     def spans(self, ids: Ids) -> list[tuple[int, V | None]]:
         """Returns the values of ``ids`` in their order, as (count, value). Neighbouring spans differ in value."""
-        spans: list[tuple[int, V | None]] = []
-        for start, count in ids.runs:
-            self._read_run(start, start + count, spans)
+        spans = self._read_runs(ids.runs)
         if not ids.keys:
             return spans
         if not self._keyed:
@@ -71,18 +74,22 @@ class RunMap(Generic[V]):
 
     def set(self, ids: Ids, value: V) -> None:
         """Gives every id of ``ids`` this value, whatever value it had before."""
-        for start, count in ids.runs:
-            if count > 0:
-                self._write_run(start, start + count, value)
+        if len(ids.runs) < MANY_RUNS:
+            self._write_runs(ids.runs, value)
+        else:
+            with self._section(ids.runs) as section:
+                section._write_runs(ids.runs, value)
         if ids.keys:
             self._keyed.update(dict.fromkeys(ids.keys, value))
 
     def remove(self, ids: Ids) -> int:
         """Removes ``ids``, and returns how many of them had a value."""
         before = len(self)
-        for start, count in ids.runs:
-            if count > 0:
-                self._cut_run(start, start + count)
+        if len(ids.runs) < MANY_RUNS:
+            self._cut_runs(ids.runs)
+        else:
+            with self._section(ids.runs) as section:
+                section._cut_runs(ids.runs)
         if self._keyed:
             for key in ids.keys:
                 self._keyed.pop(key, None)
@@ -106,6 +113,54 @@ class RunMap(Generic[V]):
         if group and group_value is not None:
             yield Ids((), tuple(group)), group_value
 
+    @contextmanager
+    def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
+        """Lends the entries that lie among these runs as a map of their own. Then the tails move only once."""
+        low = bisect_left(self._ends, min(runs)[0])
+        high = bisect_right(self._starts, max(map(sum, runs)))
+        if high - low > MANY_RUNS * len(runs):  # the copies would cost more than they save
+            yield self
+            return
+        section: RunMap[V] = RunMap()
+        section._splice(0, 0, self._starts[low:high], self._ends[low:high], self._values[low:high])
+        yield section
+        self._splice(low, high, section._starts, section._ends, section._values)
+        self._range_ids += section._range_ids  # it began with 0
+
+    def _read_runs(self, runs: Runs) -> list[tuple[int, V | None]]:
+        spans: list[tuple[int, V | None]] = []
+        starts, ends, values = self._starts, self._ends, self._values
+        alike, last = 0, None  # ids with one value that are not in ``spans`` yet
+        for start, count in runs:
+            at = bisect_right(ends, start)
+            if at == len(starts) or starts[at] >= start + count:
+                value = None
+            elif starts[at] <= start and start + count <= ends[at]:
+                value = values[at]
+            else:
+                if alike:
+                    extend(spans, alike, last)
+                self._read_run(start, start + count, spans)
+                alike = 0
+                continue
+            if alike and value is not last:
+                extend(spans, alike, last)
+                alike = 0
+            alike, last = alike + count, value
+        if alike:
+            extend(spans, alike, last)
+        return spans
+
+    def _write_runs(self, runs: Runs, value: V) -> None:
+        for start, count in runs:
+            if count > 0:
+                self._write_run(start, start + count, value)
+
+    def _cut_runs(self, runs: Runs) -> None:
+        for start, count in runs:
+            if count > 0:
+                self._cut_run(start, start + count)
+
     def _read_run(self, start: int, end: int, spans: list[tuple[int, V | None]]) -> None:
         at = bisect_right(self._ends, start)
         while start < end:
@@ -121,65 +176,54 @@ class RunMap(Generic[V]):
             at += 1
 
     def _write_run(self, start: int, end: int, value: V) -> None:
+        starts, ends, values = self._starts, self._ends, self._values
+        at = bisect_right(ends, start)
+        if at < len(starts) and starts[at] < end:
+            self._cut_run(start, end)
+            at = bisect_right(ends, start)
         self._range_ids += end - start
-        # Runs low .. high - 1 overlap or touch [start, end). The new run replaces them, together with the parts of
-        # the first and the last one that lie outside of it.
-        low = bisect_left(self._ends, start)
-        high = bisect_right(self._starts, end)
-        if low >= high:  # no neighbour, which is usual for single submits
-            self._starts.insert(low, start)
-            self._ends.insert(low, end)
-            self._values.insert(low, value)
-            return
-        starts, ends, values = [start], [end], [value]
-        for at in range(low, high):
-            self._range_ids -= max(0, min(end, self._ends[at]) - max(start, self._starts[at]))
-        first_start, first_value = self._starts[low], self._values[low]
-        last_end, last_value = self._ends[high - 1], self._values[high - 1]
-        if first_start < start:
-            if first_value == value:
-                starts[0] = first_start
-            else:
-                starts.insert(0, first_start)
-                ends.insert(0, start)
-                values.insert(0, first_value)
-        if last_end > end:
-            if last_value == value:
-                ends[-1] = last_end
-            else:
-                starts.append(end)
-                ends.append(last_end)
-                values.append(last_value)
-        self._splice(low, high, starts, ends, values)
+        joins_next = at < len(starts) and starts[at] == end and values[at] == value
+        if at and ends[at - 1] == start and values[at - 1] == value:
+            ends[at - 1] = ends[at] if joins_next else end
+            if joins_next:
+                del starts[at], ends[at], values[at]
+        elif joins_next:
+            starts[at] = start
+        else:
+            starts.insert(at, start)
+            ends.insert(at, end)
+            values.insert(at, value)
 
     def _cut_run(self, start: int, end: int) -> None:
-        low = bisect_right(self._ends, start)
-        high = bisect_left(self._starts, end)
-        if low >= high:
-            return
-        if self._starts[low] == start and self._ends[low] == end:  # the usual case: exactly one run goes
-            self._range_ids -= end - start
-            del self._starts[low], self._ends[low], self._values[low]
-            return
-        for at in range(low, high):
-            self._range_ids -= min(end, self._ends[at]) - max(start, self._starts[at])
-        starts: list[int] = []
-        ends: list[int] = []
-        values: list[V] = []
-        if self._starts[low] < start:
-            starts.append(self._starts[low])
-            ends.append(start)
-            values.append(self._values[low])
-        if self._ends[high - 1] > end:
-            starts.append(end)
-            ends.append(self._ends[high - 1])
-            values.append(self._values[high - 1])
-        self._splice(low, high, starts, ends, values)
+        starts, ends, values = self._starts, self._ends, self._values
+        low = bisect_right(ends, start)
+        if low < len(starts) and starts[low] < start:  # the head of this run stays
+            if end < ends[low]:  # and its tail
+                starts.insert(low + 1, end)
+                ends.insert(low + 1, ends[low])
+                values.insert(low + 1, values[low])
+            self._range_ids -= min(end, ends[low]) - start
+            ends[low] = start
+            low += 1
+        high = low
+        while high < len(starts) and ends[high] <= end:
+            self._range_ids -= ends[high] - starts[high]
+            high += 1
+        if high < len(starts) and starts[high] < end:
+            self._range_ids -= end - starts[high]
+            starts[high] = end
+        if low < high:
+            del starts[low:high], ends[low:high], values[low:high]
 
     def _splice(self, low: int, high: int, starts: list[int], ends: list[int], values: list[V]) -> None:
         self._starts[low:high] = starts
         self._ends[low:high] = ends
         self._values[low:high] = values
+
+
+def in_spans(values: Iterable[W]) -> list[tuple[int, W]]:
+    """Returns (count, value) for each stretch of equal values."""
+    return [(len([*same]), value) for value, same in groupby(values)]
 
 
 def extend(spans: list[tuple[int, W]], count: int, value: W) -> None:
