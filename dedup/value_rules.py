@@ -8,7 +8,7 @@ Workers, task messages and the ledger all use this one definition. In messages i
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Annotated, Literal
 
 import msgspec
@@ -23,7 +23,7 @@ _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 _Time = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
 
 
-class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
+class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, dict=True):
     """0 and "" mean that an option is not set."""
 
     per: str
@@ -45,17 +45,17 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
     """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
     the function takes a and b by position or name, and c only by name."""
 
-    @property
+    @cached_property
     def merges(self) -> bool:
         """Whether one run may stand for several submits."""
         return bool(self.unique or self.debounce_ms)
 
-    @property
+    @cached_property
     def keeps_order(self) -> bool:
         """Whether the runs of one value must follow the order of the submits."""
         return bool(self.ordered or self.debounce_ms)
 
-    @property
+    @cached_property
     def at_once(self) -> int:
         """How many tasks of one value may run at the same time; 0: any number."""
         return 1 if self.keeps_order else self.concurrency

@@ -18,7 +18,7 @@ import msgspec
 
 from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting
 from oncekeeper.dedup.ids import Ids, TaskId
-from oncekeeper.dedup.runmap import RunMap, extend
+from oncekeeper.dedup.runmap import RunMap, in_spans
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
@@ -120,13 +120,15 @@ class ValueTable:
         if rule.merges:
             return 1
         value = self._values.get(key)
-        held, waiting = (0, 0) if value is None else (len(value.places), len(value.places) - value.running)
+        held = 0 if value is None else len(value.places)
+        waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
-        if at_once := rule.at_once:
-            free = min(free, at_once - held + ending)
+        # This runs for each task on each replica, and ``min`` and ``max`` would take half of its time.
+        if rule.at_once and (left := rule.at_once - held + ending) < free:
+            free = left
         if rule.starts:
             free = min(free, rule.starts - self.starts.of(key) - waiting)
-        return max(0, free)
+        return free if free > 0 else 0
 
     def wait_ms(self, place: ValuePlace, granted: int = 0) -> int:
         """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
@@ -142,16 +144,15 @@ class ValueTable:
 
     def may_claim(self, ids: Ids) -> list[tuple[int, bool]]:
         """Returns (count, whether they may be claimed) for the ids in their order."""
-        spans: list[tuple[int, bool]] = []
+        allowed: list[bool] = []
         granted: dict[bytes, int] = {}
-        for task_id in ids:
-            place = self.places.get(task_id)
+        for place in map(self.places.get, ids):
             if place is None or self.wait_ms(place, before := granted.get(place.key, 0)):
-                extend(spans, 1, False)
+                allowed.append(False)
             else:
                 granted[place.key] = before + 1
-                extend(spans, 1, True)
-        return spans
+                allowed.append(True)
+        return in_spans(allowed)
 
     def of(self, ids: Ids) -> Iterator[ValuePlace]:
         return filter(None, map(self.places.get, ids))
@@ -180,8 +181,10 @@ class ValueTable:
             value.open = None
         if not value.places:
             del self._values[place.key]
-        self.leads.pop(place.merge, None)
-        self._count_as_claimed(place)
+        if place.merge:
+            self.leads.pop(place.merge, None)
+        if not place.was_claimed:
+            self._count_as_claimed(place)
         self.freed.append(place.key)
 
     def put_before_newer(self, place: ValuePlace) -> None:
@@ -193,11 +196,11 @@ class ValueTable:
                 self.places[other.id] = self.places.pop(other.id)  # a snapshot has them in this order
 
     def _count_as_claimed(self, place: ValuePlace) -> None:
-        if not place.was_claimed:
-            place.was_claimed, where = True, (place.partition, place.handler)
-            self.unclaimed[where] -= 1
-            if not self.unclaimed[where]:
-                del self.unclaimed[where]
+        place.was_claimed, where = True, (place.partition, place.handler)
+        if left := self.unclaimed[where] - 1:
+            self.unclaimed[where] = left
+        else:
+            del self.unclaimed[where]
 
     def merge_number(self, place: ValuePlace) -> int:
         if not place.merge:
@@ -237,7 +240,7 @@ class ValueTable:
         for place in list(self.of(ids)):
             if type(new) is OpenClaim:
                 self._claim(place)
-            elif not _keeps_place(place.rule, new):
+            elif new is None or not _keeps_place(place.rule, new):
                 self.remove(place)
                 if place.merge:
                     ended.append(place)
@@ -252,7 +255,8 @@ class ValueTable:
             self.freed.append(place.key)
         place.is_running = True
         value.running += 1
-        self._count_as_claimed(place)
+        if not place.was_claimed:
+            self._count_as_claimed(place)
         if place.is_open and place.rule.unique != "unfinished":
             place.is_open, value.open = False, None  # this run may miss what a later submit is about
 

@@ -20,8 +20,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from oncekeeper.dedup.claims import Dead, MergedTask, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
+from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import Admit, Answered, Done, ForgetLeads, Outcome, Span, TasksMerged
@@ -32,10 +35,14 @@ from oncekeeper.raft.ledger.value_table import ValuePlace
 
 def admit(state: LedgerState, command: Admit) -> Answered:
     _check(state, command)
+    command = replace(command, rule=_checked(command.rule))
     spans: list[Span] = []
     at = 0
     for part, count, outcome, fence, detail in _standings(state, command.ids):
-        if outcome is Outcome.NEW:
+        if outcome is Outcome.NEW and not command.rule.merges:
+            for number, has_place in _give_places(state, command, part, at):
+                put(spans, number, Outcome.SETTLED if has_place else Outcome.LIMITED)
+        elif outcome is Outcome.NEW:
             for number, task_id in enumerate(part, at):
                 put(spans, 1, _admit_one(state, command, task_id, number))
         elif _holds_back(command.rule, outcome):
@@ -66,7 +73,6 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def _check(state: LedgerState, command: Admit) -> None:
     total = state.check_ids("ids", command.ids)
     check_name("handler", command.handler)
-    _check_rule(command.rule)
     check_number("partition", command.partition, 0, 2**63 - 1)
     times = total if command.rule.debounce_ms else 0
     if (len(command.keys), len(command.offsets), len(command.times_ms)) != (total * KEY_BYTES, total, times):
@@ -77,10 +83,12 @@ def _check(state: LedgerState, command: Admit) -> None:
 
 
 @lru_cache(maxsize=4096)
-def _check_rule(rule: ValueRule) -> None:
+def _checked(rule: ValueRule) -> ValueRule:
+    """Returns one object for all equal rules, so that the places share it."""
     check_text("rule", rule.text)
     if rule.problem:
         reject(f"rule: {rule.problem}")
+    return rule
 
 
 def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome, int, int]]:
@@ -89,6 +97,19 @@ def _standings(state: LedgerState, ids: Ids) -> Iterator[tuple[Ids, int, Outcome
             yield from ((some, number, outcome, 0, 0) for some, number, outcome in state.unknown(part))
         else:
             yield part, count, *standing(value)
+
+
+def _give_places(state: LedgerState, command: Admit, ids: Ids, at: int) -> list[tuple[int, bool]]:
+    """Gives places to tasks that may be claimed, and cannot be merged. Returns (count, whether they have one)."""
+    values, rule, keys = state.values, command.rule, command.keys
+    handler, partition, offsets, now_ms = command.handler, command.partition, command.offsets, state.now_ms
+    has_place = []
+    for number, task_id in enumerate(ids, at):
+        key = keys[number * KEY_BYTES : (number + 1) * KEY_BYTES]
+        if task_id not in values.places and values.free(key, rule):
+            values.add(ValuePlace(task_id, key, handler, rule, partition, offsets[number], now_ms))
+        has_place.append(task_id in values.places)
+    return in_spans(has_place)
 
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
