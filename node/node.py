@@ -77,6 +77,7 @@ from oncekeeper.raft.ledger.commands import (
     LeaseOpened,
     LimitChanged,
     MergeEnded,
+    Proposal,
     QueueChanged,
     Renewed,
     Resolved,
@@ -595,7 +596,7 @@ class Node:
                 self.records.add_events(events)
                 self.counts.decided(events)
             for event in result.events:
-                self._noticed(event)
+                self._noticed(event, result.proposal)
         if self.coordinator.has_dependents and len(ended := ended_by(result)):
             asyncio.get_running_loop().call_soon(self._feed, m.TasksEnded(ended))
         self.settled.applied()
@@ -610,7 +611,7 @@ class Node:
         asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(None))
         asyncio.get_running_loop().call_soon(self.runners.look)
 
-    def _noticed(self, event: object) -> None:
+    def _noticed(self, event: object, proposal: Proposal) -> None:
         match event:
             case LeaseOpened(lease) | LeaseClosed(lease):
                 asyncio.get_running_loop().call_soon(self.runners.look, (lease,))
@@ -618,8 +619,10 @@ class Node:
                 asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():
                 self._performer.soon()
-            case ValuesFreed(keys) if self.coordinator.has_lines:
+            case ValuesFreed(keys) if self.coordinator.waits_for(keys):
                 asyncio.get_running_loop().call_soon(self._feed, m.PlacesFreed(keys))
+                if not self.proposer.has_made(proposal):
+                    self.replica.want_news()  # in economy, a node learns late of other nodes' entries
             case Deleted(ids):
                 asyncio.get_running_loop().call_soon(self._feed, m.TasksCancelled(ids))
             case Freed(ids) | Resolved(ids):

@@ -28,7 +28,7 @@ Rules that hold:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import assert_never
 
 import msgspec
@@ -237,10 +237,9 @@ class Coordinator:
     def flows(self) -> Flows:
         return self._state.dependents.flows
 
-    @property
-    def has_lines(self) -> bool:
-        """Whether tasks may wait here for their value, so that the node must send ``PlacesFreed`` events."""
-        return bool(self._state.lines) and not self._state.lines.is_empty
+    def waits_for(self, keys: Iterable[bytes]) -> bool:
+        """Whether tasks may wait here for one of these values, so that the node must send ``PlacesFreed``."""
+        return self._state.lines.waits_for(keys)
 
     @property
     def running_tasks(self) -> int:

@@ -17,7 +17,7 @@ use soon, so the ledger's memory does not grow with the backlog either.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import groupby
 
 import msgspec
@@ -92,11 +92,6 @@ class ValueLines:
         for number in sorted(epochs.keys() - self.owned.keys()):
             self.owned[number] = OwnedLines(number, epochs[number])
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether no line is in memory, and none is known to be in the store."""
-        return not any(owned.lines or owned.shelves for owned in self.owned.values())
-
     def has(self, line: ValueLine) -> bool:
         owned = self.owned.get(line.partition)
         return owned is not None and owned.lines.get(line.number) is line
@@ -161,6 +156,24 @@ class ValueLines:
 
     # --- places become free -----------------------------------------------------------------------------------
 
+    def waits_for(self, keys: Iterable[bytes]) -> bool:
+        """Whether one of these values has a blocked line, in memory or in the store."""
+        used = [owned for owned in self.owned.values() if owned.lines or owned.shelves]
+        numbers = set(map(when_admitted, keys)) if used else set()
+        for owned in used:
+            for number in owned.lines.keys() & numbers:
+                if not ((line := owned.lines[number]).is_asking or line.is_ready):
+                    return True
+            if any(self._stored(owned, numbers)):
+                return True
+        return False
+
+    @staticmethod
+    def _stored(owned: OwnedLines, numbers: Iterable[int]) -> Iterator[int]:
+        for number in numbers if owned.shelves else ():
+            if (shelf := owned.shelves.get(shelf_of(number))) is not None and shelf.is_noted(number):
+                yield number
+
     def freed(self, keys: Iterable[bytes] | None) -> None:
         """These values may have a free place now; None: any value."""
         if keys is None:
@@ -169,9 +182,8 @@ class ValueLines:
         numbers = list(map(when_admitted, keys))
         self.wake_lines(numbers)
         for owned in self.owned.values():
-            for number in numbers if owned.shelves else ():
-                if (shelf := owned.shelves.get(shelf_of(number))) is not None and shelf.is_noted(number):
-                    self.wake(self._line(owned, number))
+            for number in self._stored(owned, numbers):
+                self.wake(self._line(owned, number))
 
     def wake_lines(self, numbers: Collection[int]) -> None:
         for owned in self.owned.values() if numbers else ():

@@ -1,8 +1,8 @@
 """Connects the coordinator with the cluster's economy (raft/consensus/economy.py).
 
 A node ends the economy of the whole cluster for a second if a caller of ``result()``, a dependent or a limit waits
-for the end of a task. It does the same before it proposes a person's change, and when the ledger decides something
-that all nodes must follow.
+for the end of a task. It does the same before it proposes a person's change, when the ledger decides something
+that all nodes must follow, and when another node frees a value for which tasks wait here.
 """
 
 from __future__ import annotations
@@ -14,9 +14,12 @@ from attrs import define
 
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.raft.ledger.commands import Effects, ScheduleChanged
+from oncekeeper.raft.ledger.commands import Effects, MergeEnded, ScheduleChanged, TasksMerged, ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica
+
+_USUAL = (ScheduleChanged, ValuesFreed, TasksMerged, MergeEnded)
+"""Events of steady traffic. The node that has caused one is usually the only one that waits for it."""
 
 
 @define(eq=False, slots=False)
@@ -31,7 +34,7 @@ class EconomyWatch:
     def applied(self, result: Effects) -> None:
         """Ends the economy if tasks wait for the end of others, or if the ledger has decided something that all
         nodes must follow, such as a pause. Tells the coordinator when the economy has begun or ended."""
-        has_decided = result.events and any(not isinstance(event, ScheduleChanged) for event in result.events)
+        has_decided = result.events and any(not isinstance(event, _USUAL) for event in result.events)
         if has_decided or self._coordinator.has_dependents or self._ledger.limits.charged:
             self._replica.want_news()
         if self._saves != self._replica.saves:

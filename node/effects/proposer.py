@@ -105,6 +105,9 @@ class Proposer:
         """The end of an error about a ledger that does not answer; "" if enough nodes are connected."""
         return "" if self.reaches_majority else f". This node reaches no majority. {WAY_OUT}"
 
+    def has_made(self, proposal: Proposal) -> bool:
+        return proposal.proposer == self._name
+
     async def propose(
         self, commands: tuple[Command, ...], timeout_ms: int | None = None, kind: int = PAYLOAD
     ) -> Effects:

@@ -101,7 +101,8 @@ class World:
                     node.feed(news)
             elif isinstance(event, ValuesFreed):
                 for node in list(self.nodes.values()):
-                    node.feed(m.PlacesFreed(event.keys))
+                    if node.coordinator.waits_for(event.keys):
+                        node.feed(m.PlacesFreed(event.keys))
         if len(ended := ended_by(effects)):
             for node in list(self.nodes.values()):
                 node.feed(m.TasksEnded(ended))

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
+import pytest
+from msgspec.structs import replace
+
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.effects.economy_watch import EconomyWatch
 from oncekeeper.node.operations.wait import SettledWaiters
@@ -16,8 +19,8 @@ from tests.support.coordinated import World, handler
 class Busy:
     """A node in a cluster that is in economy. It stands in for its own replica."""
 
-    def __init__(self) -> None:
-        self.world = World(1, {"pay": handler("pay")})
+    def __init__(self, per: str = "") -> None:
+        self.world = World(1, {"pay": replace(handler("pay"), per=per)})
         self.node = self.world.start("n1")
         while self.world.ledger.version < 6:
             self.world.raise_version()
@@ -43,6 +46,17 @@ async def test_plain_tasks_leave_the_economy_on_and_a_pause_ends_it() -> None:
     it.world.propose((PutQueue("default", True),))
     await asyncio.sleep(0)
     assert it.fed == [m.EconomyChanged(True), m.EconomyChanged(False)]
+
+
+@pytest.mark.parametrize("per", ["account ordered=account", "account unique=waiting"])
+async def test_tasks_with_a_rule_for_their_value_leave_it_on(per: str) -> None:
+    it = Busy(per)
+    ids = [it.world.submit("pay", 1) for _ in range(3)]
+    for _ in range(10):
+        it.world.work_for_a_moment()
+
+    assert [it.world.ledger.describe(task_id).state for (task_id,) in ids] == ["executed"] * 3
+    assert it.saves
 
 
 async def test_a_dependent_ends_it() -> None:
