@@ -17,7 +17,8 @@ any node takes work or gives out an id:
    Then each handler's ``on_doubt`` decides. The session's incarnation is in no work journal, so nobody testifies
    that the task never started.
 4. Tasks that were parked in the lost time are dead letters again, or wait for a person again. Ordered ones
-   hold back their values again.
+   hold back their values again. A dependent waits for a person, too, if the ledger may have lost the merge of a
+   task before it (lost_merges.py).
 5. The ledger learns which tasks have ended in the lost time: those that the log's positions have passed, and that
    wait nowhere else. This is certain, because a node moves a position only after it has settled the tasks below it.
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
@@ -65,6 +66,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.ports import RestoreNotePart
+from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.parked_places import admissions_of
 from oncekeeper.node.session.generation import (
     HORIZONS_SINCE,
@@ -118,7 +120,7 @@ PAGE = 1000
 WAIT_S = 0.1
 BY: Final = "restore"
 NOT_IN_LOG: Final = "the task log does not have this task any more"
-ENDED: Final = frozenset((Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED))
+WAS_PARKED: Final = "it was a dead letter, or waited for a person, when the cluster was recovered"
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +212,7 @@ class Recovery:
         if has_reach and not self.note.is_exact:
             retries_ms = former.progress.now_ms + LEASE_MS if is_recent else inf
             lost = _LostTime(at_ms, due_ms, begun.reach, retries_ms)
-        await self._recover(lost)
+        await self._recover(lost, now_ms)
         done = replace(
             begun,
             is_recovering=False,
@@ -235,14 +237,22 @@ class Recovery:
         leapt = record.recovered_ms // 1000 * IDS_A_SECOND - 1
         return is_other and is_later and self.ledger.counts().allocated >= leapt
 
-    async def _recover(self, lost: _LostTime) -> None:
+    async def _recover(self, lost: _LostTime, now_ms: int) -> None:
         committed = await self.log.run(lambda log: log.committed())
-        passed = [each for number, end in committed.items() for each in await self._passed(number, end, lost)]
+        merges = LostMerges(self.ledger, self.log)
+        passed = [
+            each
+            for number, end in committed.items()
+            for each in await self._passed(number, end, lost, merges)
+        ]
         # Read the ends of the partitions last, because tasks move there from the stores.
         await self._doubt_delayed(tuple(committed), lost)
         await self._restore_parked(min(committed, default=0))
         for partition, offset in committed.items():
             await self._doubt_partition(partition, offset, lost)
+        async for tasks in merges.dependents(committed, now_ms):
+            await self.log.run(lambda log, tasks=tasks: log.park(tasks))  # type: ignore[misc]
+            await self._restore_page(tasks, tasks[0].reason)
         await self._doubt(self._among((begun for _, begun in passed), is_found=True))
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         ended += await self._end_finished()
@@ -374,11 +384,11 @@ class Recovery:
                 after = rows[-1][0]
                 tasks = [task for _, task in rows]
                 self._find([ids_of(task.id for task in tasks)])
-                await self._restore_page(tasks)
+                await self._restore_page(tasks, WAS_PARKED)
                 for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
                     await self.proposer.propose((admit,))
 
-    async def _restore_page(self, tasks: Sequence[ParkedTask]) -> None:
+    async def _restore_page(self, tasks: Sequence[ParkedTask], reason: str) -> None:
         dead, held = [], []
         for task in tasks:
             known = self.ledger.describe(task.id)
@@ -394,13 +404,13 @@ class Recovery:
             ids = ids_of(held)
             await self.proposer.propose((Revive(ids, BY),))
             await self._doubt([ids])
-            await self._hold(
-                ids, "it was a dead letter, or waited for a person, when the cluster was recovered"
-            )
+            await self._hold(ids, reason)
 
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
-    async def _passed(self, partition: int, end: int, lost: _LostTime) -> list[tuple[Ids, Ids]]:
+    async def _passed(
+        self, partition: int, end: int, lost: _LostTime, merges: LostMerges
+    ) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
         that may have started."""
@@ -426,11 +436,12 @@ class Recovery:
                     self._find([ids])
                     continue
                 outcomes = [(span.count, span.outcome) for span in self.ledger.classify(ids)]
-                begun = len(lost.begun(item))
+                begun, at = len(lost.begun(item)), 0
                 for part, count, outcome in cut(ids, outcomes):
                     if outcome not in ENDED:
-                        found.append((part, part.part(0, max(0, min(count, begun)))))
-                    begun -= count
+                        found.append((part, part.part(0, max(0, min(count, begun - at)))))
+                        merges.note_passed(item.batch.part(at, count))
+                    at += count
         return found
 
     async def _end(self, found: Iterable[Ids]) -> int:

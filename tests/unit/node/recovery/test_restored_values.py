@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import RUN, Deferral
+from oncekeeper.log.children import child_of
+from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Claim, Leave, Outcome, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -18,14 +21,14 @@ from tests.support.ledger_driver import run_of
 from tests.unit.node.recovery.test_restored import COPIED_MS, RESTORED_MS, Restored, batch
 
 ORDERED, UNIQUE = ValueRule("v", ordered="v"), ValueRule("v", unique="waiting")
-FIRST, SECOND = 10, 11
+FIRST, SECOND, PARENT, DEPENDENT, OTHER = 10, 11, 12, 13, 14
 
 
 @pytest.fixture
 def restored(tmp_path: Path) -> Restored:
     made = Restored(tmp_path, 1)
     made.driver.raise_version(NEWEST)
-    made.driver.do(AllocateIds(2))
+    made.driver.do(AllocateIds(5))
     return made
 
 
@@ -99,3 +102,70 @@ def test_a_task_that_is_only_in_the_store_keeps_its_place(
     monkeypatch.setattr(restored.log, "read", lambda *_: [])  # as on Kafka, when the retention is over
     restored.recover()
     assert admit(restored, SECOND, UNIQUE) is Outcome.MERGED
+
+
+def task(number: int, **options: object) -> TaskBatch:
+    return replace(batch(run_of(number), COPIED_MS), **options)
+
+
+def passed(restored: Restored, tasks: TaskBatch, stored_for_ms: int = 0) -> None:
+    """Appends tasks, and moves the position over them. They wait in the store if they have a time."""
+    (at,) = restored.log.append([tasks])
+    if stored_for_ms:
+        restored.log.delays.defer([Deferral(at.partition, at.base, stored_for_ms, RUN, tasks)])
+    restored.log.commit({at.partition: at.base + at.count})
+
+
+def recovered_dependent(restored: Restored) -> tuple[str, list[tuple[TaskBatch, str]]]:
+    """Recovers. Returns who holds the dependent, and what is parked for a person."""
+    restored.recover()
+    parked = [(decode_task(each.message), each.reason) for _, each in restored.log.parked("suspect", 0, 10)]
+    return restored.driver.ledger.describe(DEPENDENT).held_by, parked
+
+
+def held_for(after: Ids, merged: int, lead: int) -> tuple[str, list[tuple[TaskBatch, str]]]:
+    reason = (
+        f"it waits for task {merged}, which may have been merged into task {lead} before the recovery: "
+        "let it run when that task has done its work"
+    )
+    return "restore", [(task(DEPENDENT, after=after), reason)]
+
+
+@pytest.mark.parametrize("lead_is", ["stored", "dead", "in the log"])
+@pytest.mark.parametrize("is_child", [False, True])
+def test_the_dependent_of_a_task_whose_merge_was_lost_waits_for_a_person(
+    restored: Restored, lead_is: str, is_child: bool
+) -> None:
+    lead = task(FIRST, per=UNIQUE.text)
+    passed(restored, task(PARENT))
+    passed(restored, child_of(PARENT, task(SECOND, per=UNIQUE.text)))
+    after = with_flows(run_of(PARENT), run_of(PARENT)) if is_child else run_of(SECOND)
+    passed(restored, task(DEPENDENT, after=after), when_executed(SECOND, False))
+    if lead_is == "in the log":
+        restored.log.append([lead])
+    else:
+        passed(restored, lead, RESTORED_MS + 3_600_000 if lead_is == "stored" else 0)
+    if lead_is == "dead":
+        restored.log.park([ParkedTask("dead", FIRST, encode_task(lead), "it failed", COPIED_MS)])
+    assert recovered_dependent(restored) == held_for(after, SECOND, FIRST)
+
+
+def test_so_does_that_of_a_task_whose_lead_was_replaced_in_the_lost_time(restored: Restored) -> None:
+    driver, rule = restored.driver, ValueRule("v", debounce_ms=1, debounce_max_ms=1)
+    (key,) = value_keys(rule, "h", [b"{}"])
+    driver.do(Admit(run_of(FIRST, 2), "h", rule, key * 2, 0, (1, 2), (1, 1)))
+    for number in (FIRST, SECOND):
+        passed(restored, task(number, per=rule.text))
+    passed(restored, task(OTHER, per=rule.text), RESTORED_MS + 3_600_000)
+    passed(restored, task(DEPENDENT, after=run_of(FIRST)), when_executed(FIRST, False))
+    assert recovered_dependent(restored) == held_for(run_of(FIRST), FIRST, OTHER)
+
+
+def test_a_dependent_does_not_wait_for_a_person_if_all_tasks_of_the_value_have_ended(
+    restored: Restored,
+) -> None:
+    for number in (FIRST, SECOND):
+        passed(restored, task(number, per=UNIQUE.text))
+    passed(restored, task(OTHER, per=UNIQUE.text, bodies=(b'{"v":2}',)), RESTORED_MS + 3_600_000)
+    passed(restored, task(DEPENDENT, after=run_of(SECOND)), when_executed(SECOND, False))
+    assert recovered_dependent(restored) == ("", [])
