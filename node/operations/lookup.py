@@ -25,7 +25,7 @@ from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
-from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms
+from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms, stored_places
 from oncekeeper.node.operations.flow_states import before_now
 from oncekeeper.node.operations.limits_of_task import limit_in_the_way, limits_of
 from oncekeeper.node.operations.merged_tasks import acting_for, recorded_lead
@@ -76,14 +76,16 @@ class FoundResult(msgspec.Struct, frozen=True):
 def state_of(ledger: Ledger, task_id: TaskId, in_log: bool = True) -> str:
     """The state that people are shown. "unknown" if neither the ledger nor the log knows the task. A task that
     is merged now has the state of its lead (merged_tasks.py)."""
-    standing = ledger.describe(acting_for(ledger, task_id))
+    acting = acting_for(ledger, task_id)
+    standing = ledger.describe(acting)
     match standing.state:
         case "claimed":
             return "running"
         case "waiting":
             return "delayed" if standing.due_ms > ledger.now_ms else "waiting"
         case "new" | "unallocated":
-            return "waiting" if in_log else "unknown"
+            # Kafka does not find a merged task, because the position has passed it.
+            return "waiting" if in_log or acting != task_id else "unknown"
         case other:
             return other
 
@@ -422,7 +424,12 @@ async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> str:
 
 async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
     """Raises ApiError 404 unless the task is in the log or, by now, in the ledger."""
-    if await node.with_log(lambda log: bool(log.find(task_id)) or bool(log.find_parked(ids_of([task_id])))):
+
+    def is_found(log: TaskLog) -> bool:
+        # In the order in which a task moves. Kafka's ``find`` leaves out the tasks in the store.
+        return bool(log.find(task_id) or stored_places(log, task_id) or log.find_parked(ids_of([task_id])))
+
+    if await node.with_log(is_found):
         return
     await fresh(node)
     if node.ledger.describe(task_id).state in ("new", "unallocated"):

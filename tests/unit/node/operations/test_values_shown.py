@@ -19,6 +19,7 @@ from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.http.tasks import for_submitter, view
 from oncekeeper.node.operations import value_of_task
 from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
+from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.oldest import _of_lines, by_queue
 from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.value_of_task import rule_text
@@ -96,6 +97,12 @@ def test_a_burst_has_one_result_and_few_rows_in_the_history(
     ]
     counts = cluster._world.ledger.counts()
     assert (counts.executed - counts.spared, counts.spared) == (2, MERGED_A_ROW + 1)
+
+
+def test_a_merged_task_is_known_although_the_log_does_not_find_it(cluster: InMemoryCluster) -> None:
+    merged, _ = save.submit(1, "old"), save.submit(1, "new")
+    cluster.advance("1s")
+    assert state_of(cluster._world.ledger, merged.task_id, in_log=False) == "waiting"
 
 
 def test_merged_keys_stop_counting_when_the_ledger_forgets_them() -> None:
