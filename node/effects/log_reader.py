@@ -31,9 +31,9 @@ def _is_marked(item: Item) -> bool:
 
 
 def _is_load(item: Item) -> bool:
-    """A large submit for one value has many full rows. They must not make the node read later: that would save
+    """A large submit for one value has many long rows. They must not make the node read later: that would save
     nothing, and the tasks of all other values would wait."""
-    return not (_is_marked(item) and item.end - item.base >= MARKED_TASKS_MAX)
+    return not (_is_marked(item) and item.end - item.base >= SMALL_READ_TASKS)
 
 
 @define(eq=False, slots=False)
