@@ -8,9 +8,10 @@
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
-events. This class only passes each event on to one of three duties, which share a ``CoordinatorState``:
+events. This class only passes each event on to one of four duties, which share a ``CoordinatorState``:
 
-- ``Intake`` reads the log, and decides where each task waits;
+- ``Reading`` reads the log and the store;
+- ``Intake`` decides where each task waits;
 - ``Claimer`` proposes claims, settlements and rulings to the ledger;
 - ``Dispatcher`` hands granted tasks to the workers, and turns their reports into settlements.
 
@@ -41,6 +42,7 @@ from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.flows import Flows
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads, PartitionView
+from oncekeeper.node.coordinator.reading import Reading
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
 
@@ -50,6 +52,7 @@ class Coordinator:
         self._state = CoordinatorState(ledger, settings)
         self.lanes = self._state.lanes
         self._intake = Intake(self._state)
+        self._reading = Reading(self._state, self._intake)
         self._dispatcher = Dispatcher(self._state, self._intake)
         self._claimer = Claimer(self._state, self._intake, self._dispatcher)
         self._owes_look = self._tells_load = False
@@ -82,7 +85,7 @@ class Coordinator:
         state, intake = self._state, self._intake
         match event:
             case m.WasRead():
-                intake.was_read(event)
+                self._reading.was_read(event)
             case m.Answers():
                 self._claimer.answered(event.ticket, event.answers)
             case m.Reported():
@@ -114,9 +117,9 @@ class Coordinator:
                 | m.LookedUp()
                 | m.LinesLoaded()
             ):
-                intake.stored(event)
+                self._reading.stored(event)
             case m.DelaysChanged(partitions):
-                intake.delays_changed(partitions)
+                self._reading.delays_changed(partitions)
             case m.Forwarded(ticket):
                 intake.forwarded(ticket)
             case m.TasksCancelled(ids):
@@ -164,7 +167,7 @@ class Coordinator:
         self._claimer.propose()
         state.effects += state.dependents.flows.walks()
         state.bodies.look(self.in_hand, state.now_ms)
-        intake.read_more()
+        self._reading.read_more()
         if state.fleet.has_news and not self._tells_load:
             self._tells_load = True
             state.effects.append(m.TellLoad())

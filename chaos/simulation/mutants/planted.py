@@ -464,7 +464,7 @@ PLANTS = (
     Plant(
         "dead-is-for-good",
         "a node skips tasks that its ledger calls dead, although its ledger may be old",
-        edit(Intake, "_sort", "if span.outcome in _NOT_FINAL:", "if False:"),
+        edit(Intake, "sort", "if span.outcome in _NOT_FINAL:", "if False:"),
         {"fault": "slow links"},
     ),
     Plant(

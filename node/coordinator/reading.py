@@ -1,0 +1,162 @@
+"""Reads tasks from the log and from the store of delayed tasks, as far as there is room, and gives them to the
+intake (intake.py) (pure)."""
+
+from __future__ import annotations
+
+from oncekeeper.log.delay_port import has_no_time
+from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.body_room import weight_of
+from oncekeeper.node.coordinator.dead_letters import batch_of
+from oncekeeper.node.coordinator.delays import DEFERRING_MAX, DueEntry
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.joined_tasks import join
+from oncekeeper.node.coordinator.second_copies import to_look_up
+from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.state import CoordinatorState
+
+
+class Reading:
+    def __init__(self, state: CoordinatorState, intake: Intake) -> None:
+        self._state = state
+        self._intake = intake
+        self._backlog = state.backlog
+        self._bodies = state.bodies
+        self._copies = state.copies
+        self._forwarding = state.forwarding
+        self._lanes = state.lanes
+        self._ledger = state.ledger
+        self._lines = state.lines
+        self._partitions = state.partitions
+
+    def was_read(self, event: m.WasRead) -> None:
+        if not self._partitions.was_read(event):
+            return
+        line = self._partitions.read_again(event.partition)
+        kept_ms = self._ledger.keys_kept_ms
+        old_ms = self._state.wall_ms - kept_ms if kept_ms else 0
+        pieces: list[TaskSlice] = []
+        for item in event.items:
+            if isinstance(item, Gap):
+                if line is None:
+                    self._partitions.passed(event.partition, item)
+                continue
+            if isinstance(item, Fetched):
+                batch, stored_ms = item.batch, item.stored_ms
+                if 0 < stored_ms < old_ms:
+                    self._partitions.is_old(item)
+            else:
+                batch, stored_ms = batch_of(item), 0
+            piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
+            # The wait counts from when the task was stored, not submitted: a retry of a dead task stores it anew.
+            piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
+            piece.weight = weight_of(batch)
+            pieces.append(piece)
+        takes_copies = self._partitions.queues and self._state.delays is not None
+        if takes_copies and (doubled := to_look_up(pieces)):
+            for piece in doubled:
+                self._bodies.add(piece)
+            self._state.effects.append(self._copies.look_up(doubled))
+            looked_up = set(doubled)
+            pieces = [piece for piece in pieces if piece not in looked_up]
+        entered = self._lines.entered
+        self._join_and_sort(
+            list(self._backlog.admit(event.partition, pieces))
+            if line is None
+            else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
+        )
+        self._partitions.had_rules(event.partition, self._lines.entered - entered)
+
+    def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
+        for piece in join(pieces, self._state.wall_ms, self._may_join_unsorted):
+            self._intake.sort(piece)
+
+    def _may_join_unsorted(self, piece: TaskSlice) -> bool:
+        return self._lanes.rule_of(piece) is None and self._intake.may_join(piece)
+
+    # --- the store of delayed tasks -----------------------------------------------------------------------------
+
+    def stored(self, event: m.StoreAnswer) -> None:
+        """Handles an answer of the store of delayed tasks."""
+        if self._state.delays is None:
+            return
+        match event:
+            case m.Deferred(ticket):
+                for piece in self._state.delays.deferred(ticket):
+                    self._intake.doubt_our_replica(piece)
+            case m.DelayedMoved(ticket):
+                self._state.delays.moved(ticket)
+            case m.DueLoaded():
+                self._state.delays.loaded(event)
+                for partition, shelf in self._state.delays.found_shelves():
+                    self._lines.found(partition, shelf)
+            case m.LinesLoaded():
+                for piece in map(_piece_of, self._state.line_loads.loaded(event)):
+                    self._bodies.add(piece)
+                    self._intake.sort(piece)
+            case m.DueEnqueued():
+                self._take_due(self._state.delays.enqueued(event))
+            case m.DueFetched():
+                self._take_due(self._state.delays.fetched(event))
+            case m.LookedUp(ticket) if ticket in self._copies:
+                firsts, others = self._copies.looked_up(event)
+                self._lines.stored_by_others(self._state.delays.not_in_hand(event.rows))
+                self._join_and_sort(firsts)
+                for piece in others:
+                    self._intake.doubt_our_replica(piece)
+            case m.LookedUp():
+                for piece in self._state.delays.looked_up(event):
+                    self._intake.line_up(piece)
+        for piece, due_ms in self._state.delays.lines_written.take():
+            self._lines.written(piece, due_ms & ~1)
+
+    def _take_due(self, due: list[DueEntry]) -> None:
+        pieces: list[TaskSlice] = []
+        for piece in map(_piece_of, due):
+            if self._backlog.admit_due(piece):
+                pieces.append(piece)
+            elif self._state.delays is not None:
+                self._state.delays.until_needed(piece, self._intake.may_have_run(piece))
+        self._join_and_sort(pieces)
+
+    def delays_changed(self, partitions: frozenset[int]) -> None:
+        if self._state.delays is None:
+            return
+        for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
+            self._state.delays.again(piece)
+        # A reschedule has held these tasks in the ledger. It may have left their due times as they were.
+        for piece in self._partitions.take_early(partitions):
+            self._intake.back(piece)
+        self._state.delays.changed(partitions)
+        self._lines.look_again(partitions)
+
+    # --- reading on ---------------------------------------------------------------------------------------------
+
+    def read_more(self) -> None:
+        is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
+        room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
+        if self._lines:
+            self._lines.look()
+            self._state.effects.extend(self._state.line_loads.loads(is_open and room > 0))
+            room -= self._lines.overflow
+        if self._state.delays is not None:
+            if is_open:
+                self._state.delays.fetch_left(self._backlog.wanted_from_store)
+            self._state.effects.extend(
+                self._state.delays.look(self._state.now_ms, self._state.wall_ms, is_open, room)
+            )
+            room -= self._state.delays.tasks
+            is_open = is_open and self._state.delays.tasks < DEFERRING_MAX
+        if is_open and not self._lines.waits_for_loads:
+            self._state.effects.extend(
+                self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)
+            )
+
+
+def _piece_of(found: DueEntry) -> TaskSlice:
+    row, batch = found.row, batch_of(found.item)
+    piece = TaskSlice(row.partition, found.epoch, row.offset, batch, 0, row.count, row)
+    if not has_no_time(row.due_ms):
+        piece.ready_ms = row.due_ms
+    piece.weight = weight_of(batch)
+    return piece
