@@ -47,6 +47,7 @@ def found_tasks(api: Api, limit: int, after: str | None, **query: object) -> Pag
             "tasks": list({row["id"]: row for row in found["tasks"] + page["tasks"]}.values()),
             "unreachable": sorted({*found["unreachable"], *page["unreachable"]}),
             "faults": found.get("faults", {}) | page.get("faults", {}),
+            "stale": found.get("stale", False) or page.get("stale", False),
         }
     return found
 

@@ -339,6 +339,8 @@ def list_tasks(
     print_tasks(answer["tasks"], *(("due",) if wanted in WITH_DUE else ()))
     if answer["unreachable"]:
         note(f"{silence_text(answer)}: tasks may be missing")
+    if answer.get("stale"):
+        note("no quorum: this is what one node knew last")
     if answer.get("searched"):
         note(answer["searched"]["summary"])
     if answer.get("next"):

@@ -463,6 +463,11 @@ def fault_of(answer: PeerAnswer) -> str:
     return f"{_ANSWERED} status {answer.status}" + (f": {error}" if error else "")
 
 
+def lacks_route(why: str) -> bool:
+    """Whether ``ask_all`` has given this reason for a node whose release does not have the route."""
+    return why.startswith(f"{_ANSWERED} status 404")
+
+
 def faults_of(silent: Mapping[str, str]) -> dict[str, str]:
     """Of the nodes without a good answer, returns those that did answer, with an error."""
     return {name: why for name, why in sorted(silent.items()) if why.startswith(_ANSWERED)}

@@ -20,6 +20,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -128,6 +129,8 @@ class HistoryStore:
 
     def add_attempts(self, attempts: Iterable[Attempt]) -> bool:
         """Adds attempts. Returns False if too many rows wait: then take no new work until there is ``room``."""
+        # Lists follow the order of the rows. One settlement may have all that ended while there was no leader.
+        attempts = sorted(attempts, key=attrgetter("ended_ms"))
         with self._lock:
             row = self._row
             for attempt in attempts:
@@ -343,8 +346,8 @@ class HistoryStore:
         for event in rows.values():
             one = event.of(task_id)
             if one is not None:
-                # After a restart, entries are applied again and their events get a new time. Keep the stored event,
-                # which has the right one.
+                # After a restart, entries are applied again, and those of older programs get a new time. Keep the
+                # stored event, which has the right one.
                 found.setdefault((event.index, event.number), one)
         return [found[place] for place in sorted(found)]
 

@@ -85,6 +85,8 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/tasks/retry", "retry_many", tasks.post_retry_many, "operate", CHANGE),
     Route("POST", "/v1/tasks/states", "states", tasks.post_states, "view worker"),
     Route("GET", "/v1/attempts", "attempts", search.get_attempts, ""),
+    Route("GET", "/v1/events", "events", search.get_events, ""),
+    Route("GET", "/v1/decisions", "decisions", search.get_decisions, ""),
     Route("GET", "/v1/errors", "errors", errors.get_errors, "view"),
     Route("POST", "/v1/delays/changed", "delays_changed", tasks.post_delays_changed, ""),
     Route("POST", "/v1/pull", "pull", pull.post_pull, "pull", (503,)),

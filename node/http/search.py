@@ -9,12 +9,20 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.history.model import (
     Page,
 )
 from oncekeeper.node.http.requests import After, EpochMs, LocalQuery, Query, Text
 from oncekeeper.node.operations.attempts import ASKED_MAX, AttemptsAnswer, own_attempts
+from oncekeeper.node.operations.decisions import (
+    DecisionsAnswer,
+    EventsAnswer,
+    WantedDecisions,
+    own_decisions,
+    own_events,
+)
 from oncekeeper.node.operations.search import search
 from oncekeeper.node.operations.search_history import own_page
 from oncekeeper.node.operations.texts import State, read_id
@@ -87,10 +95,23 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
     return await search(node, wanted, path)
 
 
-class AttemptsQuery(Query):
+class IdsQuery(Query):
     ids: Annotated[str, Meta(max_length=34 * ASKED_MAX, description="separated by commas")] = ""
 
+    def read(self) -> list[TaskId]:
+        return [read_id(text, "ids") for text in self.ids.split(",") if text]
 
-async def get_attempts(node: NodeApi, query: AttemptsQuery) -> AttemptsAnswer:
+
+async def get_attempts(node: NodeApi, query: IdsQuery) -> AttemptsAnswer:
     """Between nodes: the attempts of these tasks on this node"""
-    return await own_attempts(node, [read_id(text, "ids") for text in query.ids.split(",") if text])
+    return await own_attempts(node, query.read())
+
+
+async def get_events(node: NodeApi, query: IdsQuery) -> EventsAnswer:
+    """Between nodes: the decisions about these tasks that this node has recorded"""
+    return await own_events(node, query.read())
+
+
+async def get_decisions(node: NodeApi, query: WantedDecisions) -> DecisionsAnswer:
+    """Between nodes: a page of the decisions of one kind that this node has recorded"""
+    return await own_decisions(node, query)

@@ -25,6 +25,7 @@ from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import is_delayed
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, HistoryAway, RecordedEvent
+from oncekeeper.node.operations.decisions import earliest
 from oncekeeper.node.operations.delayed_tasks import places_of, stored_due_ms, stored_places
 from oncekeeper.node.operations.flow_states import before_now
 from oncekeeper.node.operations.limits_of_task import limit_in_the_way, limits_of
@@ -368,16 +369,10 @@ def message_of(parked: list[ParkedTask]) -> TaskBatch | None:
 
 
 def _united(histories: Sequence[TaskHistory]) -> tuple[tuple[Attempt, ...], tuple[RecordedEvent, ...]]:
-    """Merges the histories of several nodes. Every node records the ledger's decisions; each is kept only once."""
+    """Merges the histories of several nodes. Each of the ledger's decisions is kept only once."""
     attempts = {(a.fence, a.attempt, a.node, a.ended_ms): a for h in histories for a in h.attempts}
-    events: dict[tuple[int, int], RecordedEvent] = {}
-    for event in (e for h in histories for e in h.events):
-        place = (event.index, event.number)
-        known = events.get(place)
-        # An older program notes when it applies a decision, so the earliest time is the nearest to the true one.
-        if known is None or event.at_ms < known.at_ms:
-            events[place] = event
-    return tuple(attempts[key] for key in sorted(attempts)), tuple(events[key] for key in sorted(events))
+    events = earliest(event for history in histories for event in history.events)
+    return tuple(attempts[key] for key in sorted(attempts)), tuple(events)
 
 
 def messages_of(
@@ -493,10 +488,14 @@ async def last_error(node: NodeApi, task_id: TaskId) -> str:
 
 
 async def who_runs(node: NodeApi, task_id: TaskId) -> TaskId:
-    """Returns the lead of a merged task as far as this node knows it, and any other task itself."""
-    mine = await local_history(node, task_id)
-    lead = recorded_lead(node.ledger.describe(task_id).state, mine.events, mine.attempts)
-    return acting_for(node.ledger, task_id) if lead is None else lead
+    """Returns the lead of a merged task, and any other task itself."""
+    await fresh(node)
+    state = node.ledger.describe(task_id).state
+    if state not in ("executed", "cancelled"):
+        return acting_for(node.ledger, task_id)
+    known, _ = await _recorded(node, task_id)
+    lead = recorded_lead(state, known.events, known.attempts)
+    return task_id if lead is None else lead
 
 
 async def failed_lead(node: NodeApi, task_id: TaskId) -> TaskId | None:
@@ -514,7 +513,9 @@ async def _recorded(node: NodeApi, task_id: TaskId) -> tuple[TaskHistory, dict[s
         return recorded_lead(node.ledger.describe(task_id).state, known.events, known.attempts) is not None
 
     mine = await local_history(node, task_id)
-    if has_lead(mine) or any(attempt.ending is Ending.DONE for attempt in mine.attempts):
+    # A cancelled task may have been retried and merged again, and this node may lack those decisions.
+    is_final = has_lead(mine) and node.ledger.describe(task_id).state == "executed"
+    if is_final or any(attempt.ending is Ending.DONE for attempt in mine.attempts):
         return mine, {}
     histories, silent = await _ask_histories(node, task_id)
     known = TaskHistory(*_united([mine, *histories]))

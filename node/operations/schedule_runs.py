@@ -22,8 +22,9 @@ from oncekeeper.errors import InvalidSchedule
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import Faults, NodeApi, faults_of, fresh
-from oncekeeper.node.operations.attempts import attempts_of, last_failure
+from oncekeeper.node.operations.attempts import last_failure
 from oncekeeper.node.operations.change_schedules import find
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import ended_as, state_in_log, state_of
 from oncekeeper.node.operations.search_history import of_files
 from oncekeeper.node.operations.search_waiting import shown_state
@@ -74,10 +75,11 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
     # In a thread, because it may have to go through many times.
     times = await asyncio.to_thread(_past_times, known, overlap, timing)
     fired = {firing_id(name, at_ms): at_ms for at_ms in times}
-    recent, silent = await _recent(node, known.timetable.handler)
+    inquiry = Inquiry(node)
+    recent = await _recent(inquiry, known.timetable.handler)
     others = await node.with_log(partial(_submitted, name, [each for each in recent if each not in fired]))
     candidates = {task_id: (at_ms, False) for task_id, at_ms in fired.items()} | others
-    attempts = await attempts_of(node, list(candidates))
+    attempts = await inquiry.attempts(list(candidates))
     on_the_way = {firing_id(*each) for each in node.ledger.firings if each[0] == name}
     last: list[ScheduleRun] = []
     for task_id, (at_ms, by_hand) in sorted(candidates.items(), key=lambda each: -each[1][0]):
@@ -100,7 +102,7 @@ async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
             break
     since_ms = max(known.since_ms, known.fired_ms, wall_ms())
     coming = next_times(timing, since_ms) if timing is not None and not known.paused else []
-    return RunsAnswer(last, coming, sorted(silent), faults_of(silent))
+    return RunsAnswer(last, coming, sorted(inquiry.silent), faults_of(inquiry.silent))
 
 
 def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set[int]:
@@ -114,11 +116,11 @@ def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set
     return {last_ms, *(timing.overdue(0, last_ms, count)[0] if timing is not None else ())}
 
 
-async def _recent(node: NodeApi, handler: str) -> tuple[list[TaskId], dict[str, str]]:
-    """Returns the handler's tasks that ran last, and the nodes that did not answer."""
+async def _recent(inquiry: Inquiry, handler: str) -> list[TaskId]:
+    """Returns the handler's tasks that ran last."""
     path = f"/v1/tasks?{urlencode({'local': 1, 'handler': handler, 'limit': LOOKED_AT})}"
-    rows, _, silent = await of_files(node, lambda *_: path, WantedTasks(handler=handler, limit=LOOKED_AT), "")
-    return [read_id(row.id, "id") for row in rows], silent
+    rows, _ = await of_files(inquiry, lambda *_: path, WantedTasks(handler=handler, limit=LOOKED_AT), "")
+    return [read_id(row.id, "id") for row in rows]
 
 
 def _submitted(name: str, task_ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, tuple[int, bool]]:

@@ -5,7 +5,7 @@
                                 positions; the ledger tells the state of each task
     suspect                     in the ledger
     dead                        among the parked tasks; the ledger tells which are still dead
-    cancelled                   in this node's record of the ledger's decisions
+    cancelled                   in all nodes' records of the ledger's decisions
     executed, or no state       in the work histories of all nodes, or in PostgreSQL, newest first
     any, with a cause or error  also in the histories, unless the row of a task has an error of its own
     any, with a text or key     in all messages that the log has (search_text.py)
@@ -25,8 +25,9 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
 from oncekeeper.message.envelope import decode_task
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeApi, faults_of, fresh
+from oncekeeper.node.api import ApiError, NodeApi, faults_of
 from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import BROUGHT_BACK
 from oncekeeper.node.operations.search_arguments import add_arguments
 from oncekeeper.node.operations.search_decided import of_cancelled
@@ -51,24 +52,24 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
         )
     if wanted.text or wanted.key:
         return await search_text(node, wanted)
-    silent: dict[str, str] = {}
+    inquiry = Inquiry(node)
     has_own_error = wanted.state in ("dead", "suspect", "blocked")
     is_history = wanted.state in ("executed", "") or wanted.cause or (wanted.error and not has_own_error)
-    if not (wanted.after or is_history):
-        await fresh(node)  # a search of the histories does this when it has their pages
+    if not is_history:
+        await inquiry.catch_up()  # a search of the histories does this when it has their pages
     if wanted.cause and wanted.state == "dead":
         # Not from PostgreSQL, so that these tasks can be retried while it is away.
-        rows, following, silent = await of_files(node, path, wanted, wanted.after)
+        rows, following = await of_files(inquiry, path, wanted, wanted.after)
     elif is_history:
-        rows, following, silent = await of_history(node, path, wanted)
+        rows, following = await of_history(inquiry, path, wanted)
     elif wanted.state == "suspect":
-        rows, following = await _of_suspects(node, wanted)
+        rows, following = await _of_suspects(inquiry, wanted)
     elif wanted.state == "dead":
         rows, following = await _of_parked(node, wanted)
     elif wanted.state == "cancelled":
-        rows, following = await of_cancelled(node, wanted)
+        rows, following = await of_cancelled(inquiry, wanted)
     else:
-        rows, following = await of_store_and_log(node, wanted)
+        rows, following = await of_store_and_log(inquiry, wanted)
     for row in rows:
         row.state_name = row.state_name or shown_state(node.ledger, row)
     rows = [row for row in rows if wanted.shown_as in ("", row.state_name)]
@@ -76,11 +77,13 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
         row.state_name = state_name(row.state_name)
     if wanted.arguments:
         await add_arguments(node, rows)
-    return TasksAnswer(rows, following, sorted(silent), faults_of(silent))
+    return TasksAnswer(
+        rows, following, sorted(inquiry.silent), faults_of(inquiry.silent), stale=inquiry.is_stale
+    )
 
 
-async def _of_suspects(node: NodeApi, wanted: WantedTasks) -> Found:
-    found, following = await find_suspects(node, wanted)
+async def _of_suspects(inquiry: Inquiry, wanted: WantedTasks) -> Found:
+    found, following = await find_suspects(inquiry, wanted)
     now_ms = wall_ms()
     return [
         TaskRow(

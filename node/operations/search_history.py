@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.node.api import ApiError, NodeApi, ask_all, fresh
+from oncekeeper.node.api import ApiError, NodeApi, ask_all
 from oncekeeper.node.history.model import (
     GAVE_UP,
     Attempt,
@@ -21,10 +21,11 @@ from oncekeeper.node.history.model import (
     HistoryAway,
     NoCursor,
     Page,
+    RecordedEvent,
     SearchTooLong,
     TaskFilter,
 )
-from oncekeeper.node.operations.attempts import attempts_of
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import (
     DATABASE,
     ended_as,
@@ -64,50 +65,49 @@ def own_page(node: NodeApi, wanted: WantedTasks, after: str) -> Page:
     return node.records.search(_filter(wanted), wanted.limit, after or None, above=above)
 
 
-async def of_history(
-    node: NodeApi, path: PagePath, wanted: WantedTasks
-) -> tuple[list[TaskRow], str | None, dict[str, str]]:
+async def of_history(inquiry: Inquiry, path: PagePath, wanted: WantedTasks) -> Found:
     """If the history goes to PostgreSQL: returns first what is not there yet, and then what is there.
 
     Without PostgreSQL, or while it is away, the nodes' files answer.
     """
+    database = inquiry.node.history
     source, _, after = wanted.after.rpartition("~")
-    if node.history is None or (wanted.after and not source):
-        return await of_files(node, path, wanted, wanted.after)
+    if database is None or (wanted.after and not source):
+        return await of_files(inquiry, path, wanted, wanted.after)
     rows: list[TaskRow] = []
-    silent: dict[str, str] = {}
     if source != "all":
-        rows, following, silent = await of_files(node, path, wanted, after, uncopied=True)
+        rows, following = await of_files(inquiry, path, wanted, after, uncopied=True)
         if following is not None:
-            return rows, f"new~{following}", silent
+            return rows, f"new~{following}"
         after = ""
         if len(rows) == wanted.limit:
-            return rows, "all~", silent
+            return rows, "all~"
     try:
-        old, following = await _of_database(node, node.history, wanted, after, wanted.limit - len(rows))
+        old, following = await _of_database(inquiry, database, wanted, after, wanted.limit - len(rows))
     except HistoryAway as error:
         if wanted.after:
             raise ApiError(503, f"{error}; the first page comes from the nodes' files") from None
-        rows, following, silent = await of_files(node, path, wanted, "")
-        return rows, following, silent | {DATABASE: str(error)}
+        inquiry.silent[DATABASE] = str(error)
+        return await of_files(inquiry, path, wanted, "")
     known = {row.id for row in rows}  # these may have been copied meanwhile
-    return rows + [row for row in old if row.id not in known], following, silent
+    return rows + [row for row in old if row.id not in known], following
 
 
 async def _of_database(
-    node: NodeApi, database: HistoryDatabase, wanted: WantedTasks, after: str, limit: int
+    inquiry: Inquiry, database: HistoryDatabase, wanted: WantedTasks, after: str, limit: int
 ) -> Found:
     place, _, of_evidence = after.partition(EVIDENCE)
     try:
         page = await database.ask(database.search, _filter(wanted), limit, place or None)
     except SearchTooLong as error:
         raise ApiError(503, str(error)) from None
+    await inquiry.catch_up()  # as in ``of_files``
     pages, cursors = {DATABASE: page}, {DATABASE: place, EVIDENCE: of_evidence}
     if _wants_all_executed(wanted):
-        pages[EVIDENCE] = await executed_by_evidence(node, wanted, of_evidence)
+        pages[EVIDENCE] = await executed_by_evidence(inquiry, wanted, of_evidence)
     attempts, more = _merged(pages, cursors, limit)
     following = f"all~{cursors[DATABASE]}{EVIDENCE}{cursors[EVIDENCE]}".removesuffix(EVIDENCE)
-    return await _rows(node, wanted, attempts), following if more else None
+    return await _rows(inquiry, wanted, attempts), following if more else None
 
 
 def _wants_all_executed(wanted: WantedTasks) -> bool:
@@ -115,24 +115,24 @@ def _wants_all_executed(wanted: WantedTasks) -> bool:
 
 
 async def of_files(
-    node: NodeApi, path: PagePath, wanted: WantedTasks, after: str, *, uncopied: bool = False
-) -> tuple[list[TaskRow], str | None, dict[str, str]]:
+    inquiry: Inquiry, path: PagePath, wanted: WantedTasks, after: str, *, uncopied: bool = False
+) -> Found:
     """Merges a page of every node by time. ``next`` has a cursor for each node, so that no task is left
     out."""
-    cursors = _cursors(after)
+    node, cursors = inquiry.node, _cursors(after)
     me = node.identity.node
     wanted = msgspec.structs.replace(wanted, uncopied=uncopied)
     pages = {me: await asyncio.to_thread(own_page, node, wanted, cursors.get(me, ""))}
     answers, silent = await ask_all(node, lambda name: path(cursors.get(name, ""), uncopied), Page)
     pages |= answers
-    if not wanted.after:
-        # Other nodes may have recorded ends that our ledger lacks yet. The cursors would pass these tasks unseen.
-        await fresh(node)
+    inquiry.silent |= silent
+    # Other nodes may have recorded ends that our ledger lacks yet. The cursors would pass these tasks unseen.
+    await inquiry.catch_up()
     if _wants_all_executed(wanted) and not uncopied:
-        pages[EVIDENCE] = await executed_by_evidence(node, wanted, cursors.get(EVIDENCE, ""))
+        pages[EVIDENCE] = await executed_by_evidence(inquiry, wanted, cursors.get(EVIDENCE, ""))
     attempts, more = _merged(pages, cursors, wanted.limit)
     following = ",".join(f"{name}:{place}" for name, place in sorted(cursors.items())) if more else None
-    return await _rows(node, wanted, attempts), following, silent
+    return await _rows(inquiry, wanted, attempts), following
 
 
 def _merged(pages: dict[str, Page], cursors: dict[str, str], limit: int) -> tuple[list[Attempt], bool]:
@@ -152,8 +152,9 @@ def _merged(pages: dict[str, Page], cursors: dict[str, str], limit: int) -> tupl
     return attempts, any(left.values()) or any(page.next for page in pages.values())
 
 
-async def _rows(node: NodeApi, wanted: WantedTasks, attempts: Sequence[Attempt]) -> list[TaskRow]:
+async def _rows(inquiry: Inquiry, wanted: WantedTasks, attempts: Sequence[Attempt]) -> list[TaskRow]:
     """Returns a row for each task, of its newest attempt that matches."""
+    node = inquiry.node
     found = [(attempt, _attempt_row(node, attempt)) for attempt in attempts]
     found = [(attempt, row) for attempt, row in found if wanted.state in ("", row.state)]
     others = [attempt for attempt, _ in found if attempt.ending is not Ending.DONE]
@@ -161,10 +162,11 @@ async def _rows(node: NodeApi, wanted: WantedTasks, attempts: Sequence[Attempt])
         # A task that was retried may have failed again, for another cause.
         earlier = [each for each in others if not is_dead_since(node.ledger, _id(each), each.fence)]
     elif _wants_all_executed(wanted):
-        earlier = await asyncio.to_thread(lambda: [each for each in others if _was_decided(node, each)])
+        events = await inquiry.events(list(set(map(_id, others))))
+        earlier = [each for each in others if _was_decided(each, events[_id(each)])]
     else:
         # The later attempt of a task may have been on an earlier page.
-        matches, all_of = _filter(wanted).matches, await attempts_of(node, list(set(map(_id, others))))
+        matches, all_of = _filter(wanted).matches, await inquiry.attempts(list(set(map(_id, others))))
         earlier = [
             each
             for each in others
@@ -182,10 +184,9 @@ def _id(attempt: Attempt) -> TaskId:
     return next(iter(attempt.ids))
 
 
-def _was_decided(node: NodeApi, attempt: Attempt) -> bool:
+def _was_decided(attempt: Attempt, events: Sequence[RecordedEvent]) -> bool:
     """Whether evidence has decided about this attempt. Then the task is listed with that decision, or with a later
-    attempt. Blocks on the disk."""
-    events = node.records.events(_id(attempt))
+    attempt."""
     return any(event.kind is EventKind.RESOLVED and event.fence == attempt.fence for event in events)
 
 

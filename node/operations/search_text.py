@@ -7,7 +7,6 @@ has dropped its message.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -19,12 +18,13 @@ from oncekeeper.log.delay_port import delays_of, has_no_time
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeApi, faults_of, fresh
-from oncekeeper.node.history.model import Attempt, Ending, EventKind, TaskFilter
-from oncekeeper.node.operations.attempts import attempts_and_silent, doubt_of, last_failure
+from oncekeeper.node.api import NodeApi, faults_of
+from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
+from oncekeeper.node.operations.attempts import doubt_of, last_failure
 from oncekeeper.node.operations.before import FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.census import due_ms_of
 from oncekeeper.node.operations.delayed_tasks import stored_due_ms
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import ended_as, is_dead_since, state_in_log, state_of, true_due_ms
 from oncekeeper.node.operations.search_arguments import add_arguments, message_of, show_arguments
 from oncekeeper.node.operations.search_scan import DELAYED, Hit, Scan, ScanCursor, first_cursor
@@ -58,12 +58,12 @@ class _TextSearch:
         self._node, self._wanted = node, wanted
         self._terms = Terms(wanted.text, wanted.key)
         self._rows: dict[str, TaskRow] = {}
-        self._silent: dict[str, str] = {}
+        self._inquiry = Inquiry(node)
         self._keys: dict[TaskId, tuple[str, str]] = {}  # queue and key of the ids that are looked up directly
 
     async def page(self) -> TasksAnswer:
         node, wanted, began = self._node, self._wanted, time.monotonic()
-        await fresh(node)
+        await self._inquiry.catch_up()
         if wanted.after:
             cursor = ScanCursor.parse(wanted.after)
         else:
@@ -86,11 +86,13 @@ class _TextSearch:
                 await self._add(hits, cursor)
                 hits = []
         following = None if scan.is_over else str(cursor)
-        silent = self._silent
+        silent, is_stale = self._inquiry.silent, self._inquiry.is_stale
         searched = self._searched(scan)
         if scan.is_over and not (self._rows or wanted.after) and wanted.text.lower() != wanted.text.upper():
             searched = Searched(None, f"{searched.summary} Only whole words match, and case matters.")
-        return TasksAnswer(list(self._rows.values()), following, sorted(silent), faults_of(silent), searched)
+        return TasksAnswer(
+            list(self._rows.values()), following, sorted(silent), faults_of(silent), searched, is_stale
+        )
 
     def _searched(self, scan: Scan) -> Searched:
         if not scan.is_over:
@@ -130,18 +132,24 @@ class _TextSearch:
         node = self._node
         states = {hit.id: state_of(node.ledger, hit.id, in_log=False) for hit in hits}
         found = await node.with_log(partial(_look_up, hits, states, cursor))
-        attempts, silent = await attempts_and_silent(node, list({hit.id for hit, _ in found}))
-        self._silent |= silent
+        ids = list({hit.id for hit, _ in found})
+        attempts = await self._inquiry.attempts(ids)
+        events = await self._inquiry.events([each for each in ids if states[each] == "cancelled"])
         from_log = await ask_log(
             node, (hit.batch for hit, _ in found if hit.batch and states[hit.id] in ("unknown", "waiting"))
         )
         for hit, stored in found:
-            row = await self._row(hit, stored, attempts[hit.id], from_log)
+            row = self._row(hit, stored, attempts[hit.id], events.get(hit.id, ()), from_log)
             if row is not None and len(self._rows) < self._wanted.limit:
                 self._rows.setdefault(row.id, row)
 
-    async def _row(
-        self, hit: Hit, stored: _Stored, attempts: Sequence[Attempt], from_log: FromLog
+    def _row(
+        self,
+        hit: Hit,
+        stored: _Stored,
+        attempts: Sequence[Attempt],
+        events: Sequence[RecordedEvent],
+        from_log: FromLog,
     ) -> TaskRow | None:
         ledger, wanted, batch = self._node.ledger, self._wanted, hit.batch
         row = TaskRow(id_text(hit.id), state_of(ledger, hit.id, in_log=False))
@@ -169,7 +177,6 @@ class _TextSearch:
         elif row.state == "running":
             row.attempt, row.node, row.started, row.ended = standing.attempt, standing.node, None, None
         elif row.state == "cancelled":
-            events = await asyncio.to_thread(self._node.records.events, hit.id)
             at_ms = max((each.at_ms for each in events if each.kind is EventKind.CANCELLED), default=at_ms)
             row.ended = when(at_ms)
         reason = hit.parked.reason if hit.parked and row.state == "dead" else ""

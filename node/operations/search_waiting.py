@@ -26,7 +26,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.history.model import Cursor
-from oncekeeper.node.operations.attempts import attempts_of, last_failure
+from oncekeeper.node.operations.attempts import last_failure
 from oncekeeper.node.operations.before import FromLog, ask_log, blocked_by
 from oncekeeper.node.operations.census import due_ms_of, open_states
 from oncekeeper.node.operations.delayed_tasks import (
@@ -39,6 +39,7 @@ from oncekeeper.node.operations.delayed_tasks import (
     parse_cursor,
     stored_due_ms,
 )
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import true_due_ms
 from oncekeeper.node.operations.texts import when
 from oncekeeper.node.operations.wanted_tasks import Found, TaskRow, WantedTasks
@@ -54,15 +55,16 @@ _Stored = dict[int, RunMap[bool]]
 """For each partition, the offsets of the tasks that the store has."""
 
 
-async def of_store_and_log(node: NodeApi, wanted: WantedTasks) -> Found:
+async def of_store_and_log(inquiry: Inquiry, wanted: WantedTasks) -> Found:
     """Returns first the tasks in the store of delayed tasks: those with a due time in due order, then those
     without one. After them come the tasks in the log after the committed positions."""
+    node = inquiry.node
     if not _may_exist(node.ledger, wanted):
         return [], None
     found, following = await _page(node, wanted)
     rows = list({row.id: row for row in found}.values())
     tried = {parse_id(row.id): row for row in rows if _was_tried(node, parse_id(row.id))}
-    for task_id, attempts in (await attempts_of(node, list(tried))).items():
+    for task_id, attempts in (await inquiry.attempts(list(tried))).items():
         if failure := last_failure(attempts):
             row = tried[task_id]
             row.error, row.attempt = row.error or failure.error, row.attempt or failure.attempt

@@ -9,8 +9,9 @@ from msgspec import Meta
 
 from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import NodeApi, fresh
-from oncekeeper.node.operations.attempts import attempts_of, doubt_of
+from oncekeeper.node.api import Faults, NodeApi, faults_of
+from oncekeeper.node.operations.attempts import doubt_of
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.texts import read_id
 from oncekeeper.node.operations.wanted_tasks import WantedTasks
@@ -44,19 +45,30 @@ class SuspectsAnswer(msgspec.Struct):
     total: Annotated[int, Meta(description="of all queues and handlers")]
     held: Annotated[int, Meta(description="those of `total` that wait for a person")]
     stale: bool
+    unreachable: Annotated[list[str], Meta(description="a `doubt` may lack an error that they know")] = []
+    faults: Faults = {}
 
 
 async def list_suspects(node: NodeApi, wanted: WantedTasks) -> SuspectsAnswer:
-    is_fresh = await fresh(node)
-    rows, following = await find_suspects(node, wanted)
+    inquiry = Inquiry(node)
+    await inquiry.catch_up()
+    rows, following = await find_suspects(inquiry, wanted)
     counts = node.ledger.counts()
-    return SuspectsAnswer(rows, following, counts.suspect, counts.held, stale=not is_fresh)
+    return SuspectsAnswer(
+        rows,
+        following,
+        counts.suspect,
+        counts.held,
+        inquiry.is_stale,
+        sorted(inquiry.silent),
+        faults_of(inquiry.silent),
+    )
 
 
-async def find_suspects(node: NodeApi, wanted: WantedTasks) -> tuple[list[SuspectRow], str | None]:
+async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[SuspectRow], str | None]:
     """Returns a page in the order of the ids, and where the next one begins."""
     is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
-    now_ms = wall_ms()
+    node, now_ms = inquiry.node, wall_ms()
     rows, following = suspects_page(node, max(wanted.limit, LOOKED_AT if is_filtered else 0), wanted.after)
     standings = {row.id: node.ledger.describe(parse_id(row.id)) for row in rows}
     await _name(node, rows)
@@ -65,7 +77,7 @@ async def find_suspects(node: NodeApi, wanted: WantedTasks) -> tuple[list[Suspec
         for row in rows
         if wanted.fits(row.queue or "", row.handler or "") and wanted.fits_time(now_ms - row.since_ms_ago)
     ]
-    attempts = await attempts_of(node, [parse_id(row.id) for row in rows if row.why == "doubt"])
+    attempts = await inquiry.attempts([parse_id(row.id) for row in rows if row.why == "doubt"])
     for row in rows:
         row.doubt = doubt_of(standings[row.id], attempts.get(parse_id(row.id), ()))
     rows = [row for row in rows if wanted.fits_error(row.doubt, row.reason or "")]

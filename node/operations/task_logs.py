@@ -12,7 +12,7 @@ from msgspec import Meta
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import Faults, NodeApi, ask_all, faults_of
 from oncekeeper.node.history.model import EventKind, OutputLine
-from oncekeeper.node.operations.attempts import attempts_of
+from oncekeeper.node.operations.inquiry import Inquiry
 from oncekeeper.node.operations.texts import when
 
 
@@ -53,10 +53,10 @@ async def _by_holder(node: NodeApi, task_id: TaskId, found: list[AttemptLogs]) -
     """A remote worker sends its lines to the node that follows the task, and that may change. Joins the lines of
     each attempt, and names the worker."""
     standing = node.ledger.describe(task_id)
-    attempts = (await attempts_of(node, [task_id]))[task_id]
-    events = await asyncio.to_thread(node.records.events, task_id)
-    holders = {each.fence: each.node for each in events if each.kind is EventKind.SUSPECTED}
-    holders |= {each.fence: each.node for each in attempts}
+    inquiry = Inquiry(node)
+    attempts, events = await asyncio.gather(inquiry.attempts([task_id]), inquiry.events([task_id]))
+    holders = {each.fence: each.node for each in events[task_id] if each.kind is EventKind.SUSPECTED}
+    holders |= {each.fence: each.node for each in attempts[task_id]}
     if standing.node:
         holders[standing.fence] = standing.node
     joined: dict[int, AttemptLogs] = {}

@@ -86,6 +86,7 @@ class TasksAnswer(msgspec.Struct):
     unreachable: list[str]
     faults: Faults = {}
     searched: Searched | UnsetType = UNSET
+    stale: Annotated[bool, Meta(description="this node's ledger may be behind")] = False
 
 
 Found = tuple[list[TaskRow], str | None]
