@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.leader.schedule_firer import firing_id
 from tests.support.real_cluster import RealCluster
+from tests.support.watched_schedule import first_time_ms
 
 EVERY_MS = 200
 
@@ -21,7 +21,7 @@ def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path)
         cluster.wait_up()
         wanted = {"schedule": f"every {EVERY_MS}ms", "handler": "real.once", "body": {"name": "tick"}}
         shown = cluster.api().put("/v1/schedules/ticks", **wanted, catch_up="all")
-        first_ms = round(datetime.fromisoformat(shown["next"]).timestamp() * 1000)
+        first_ms = first_time_ms(shown, EVERY_MS)
         for killed in (True, True, False):
             ran = len(cluster.sink.read())
             eventually("it fires", lambda ran=ran: len(cluster.sink.read()) >= ran + 5)
@@ -109,7 +109,7 @@ def test_no_task_starts_beside_the_last_one_though_the_leader_is_killed(tmp_path
         last = cluster.api().post("/v1/schedules/ticks/pause")
         eventually("all that fired takes effect", lambda: len(cluster.sink.read()) >= last["fired"])
 
-        first_ms = round(datetime.fromisoformat(put["next"]).timestamp() * 1000)
+        first_ms = first_time_ms(put, EVERY_MS)
         times = range(
             first_ms, first_ms + (last["fired"] + last["skipped"] + last["missed"]) * EVERY_MS, EVERY_MS
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -22,6 +23,13 @@ EVERY_MS = 200
 
 def wall_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def first_time_ms(put: Mapping[str, Any], every_ms: int) -> int:
+    """Returns the first time of a new schedule, from the answer to its put. If the node was slow to answer, the
+    schedule has fired already, and ``next`` is a later time."""
+    next_ms = round(datetime.fromisoformat(put["next"]).timestamp() * 1000)
+    return next_ms - (put["fired"] + put["skipped"] + put["missed"]) * every_ms
 
 
 class Watched:
@@ -45,7 +53,7 @@ class Watched:
     def put(self) -> None:
         self.put_ns = boot_ns()
         shown = self.cluster.api().put(f"/v1/schedules/{self.name}", **self._wanted)
-        self.first_ms = round(datetime.fromisoformat(shown["next"]).timestamp() * 1000)
+        self.first_ms = first_time_ms(shown, self.every_ms)
         """The first time that it owes."""
 
     def delete(self) -> None:
