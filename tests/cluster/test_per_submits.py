@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from oncekeeper import Client
+from oncekeeper import Client, Handle
 from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.dedup.ids import parse_id
+from oncekeeper.node.api import BARRIER_MS
 from oncekeeper.submits import unique
 from tests.support.accounts_app import app, book, refresh, split
 from tests.support.real_cluster import RealCluster
@@ -38,6 +44,17 @@ def submit_in_every_way(cluster: RealCluster, client: Client) -> None:
     split.submit(10, 4)
 
 
+def submit_again(first: Handle[Any], submit: Callable[[], Handle[Any]]) -> None:
+    """A submit gets the first one's id. It keeps its own, and is merged later, only if the node has waited for its
+    ledger in vain."""
+    began = time.monotonic()
+    handle = submit()
+    if handle.id != first.id and time.monotonic() - began >= 0.9 * BARRIER_MS / 1000:
+        assert eventually("it is merged", lambda: handle.info().merged_into) == first.id
+    else:
+        assert (handle.id, handle.was_new) == (first.id, False)
+
+
 @pytest.mark.parametrize(
     ("nodes", "is_remote"),
     [
@@ -62,15 +79,15 @@ def test_accounts_keep_their_order_and_a_unique_task_has_one_id(
         first = refresh.submit(7)
         eventually("all have run", lambda: len(runs.read_text().splitlines()) == 58)
 
+        def post() -> Handle[Any]:
+            posted = cluster.api().post("/v1/tasks", {"handler": refresh.name, "body": {"page": 7}})
+            (task_id,) = posted["ids"]
+            return Handle(client, parse_id(task_id), was_new=posted["duplicates"] != 1)
+
+        ways = [partial(refresh.submit, 7)] * 8 + [partial(client.submit, refresh.name, {"page": 7}), post]
         with ThreadPoolExecutor(4) as pool:
-            again = [
-                *pool.map(lambda _: refresh.submit(7), range(8)),
-                client.submit(refresh.name, {"page": 7}),
-            ]
-        posted = cluster.api().post("/v1/tasks", {"handler": refresh.name, "body": {"page": 7}})
-        keyed = refresh.options(key="own").submit(7)
-        assert {(each.id, each.was_new) for each in again} == {(first.id, False)}
-        assert (posted, keyed != first) == ({"ids": [first.id], "duplicates": 1}, True)
+            list(pool.map(partial(submit_again, first), ways))
+        assert refresh.options(key="own").submit(7) != first
         (cluster.home / "go").touch()
         assert first.result(60) == 7
 

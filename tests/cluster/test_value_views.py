@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.errors import Refused, TaskCancelled, TaskFailed
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
@@ -76,8 +76,12 @@ class Shop:
     def needs(self, cause: str) -> list[dict[str, Any]]:
         return [need for need in self.ask("attention")["needs"] if need["title"] == CAUSES[cause].title]
 
+    def counted_status(self) -> dict[str, Any]:
+        """A node only estimates the numbers if it cannot count the tasks within a second."""
+        return eventually("tasks are counted", lambda: not (now := self.ask("status"))["estimated"] and now)
+
     def ends_with(self, *effects: str) -> None:
-        self.ask("wait", "--idle", "--timeout", "10")
+        self.ask("wait", "--idle", "--timeout", str(WAIT_S))
         assert (self.folder / "effects").read_text().split() == list(effects)
 
 
@@ -165,8 +169,7 @@ def test_people_see_a_dead_letter_that_holds_back_an_account_and_the_tasks_behin
     texts = [f"t{number}" for number in range(LONG_LINE)]
     line = shop.tasks.book.submit_many([{"account": ACCOUNT, "text": text} for text in texts])
     late = shop.tasks.book.options(delay="1ms").submit(ACCOUNT, "late")
-    eventually("attention names the dead letter", lambda: shop.needs("dead_first"))
-    (need,) = shop.needs("dead_first")
+    (need,) = eventually("attention names the dead letter", lambda: shop.needs("dead_first"))
     assert f"Task {dead.id} holds back the later tasks for {SHOWN}. Run it again" in need["detail"]
     assert (
         f"It holds back all later tasks for {SHOWN}, until it is retried or closed." in dead.why()["summary"]
@@ -176,7 +179,7 @@ def test_people_see_a_dead_letter_that_holds_back_an_account_and_the_tasks_behin
         f"It waits behind task {dead.id} for {SHOWN}, which is a dead letter."
     )
     assert (told["state"], told["value"]["behind"]) == ("waiting", [dead.id])
-    status = shop.ask("status")
+    status = shop.counted_status()
     assert (status["tasks"]["waiting"], status["tasks"]["delayed"], status["dependent"]) == (
         LONG_LINE + 1,
         0,

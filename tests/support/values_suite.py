@@ -28,7 +28,7 @@ def test_accounts_keep_their_order_when_a_node_is_killed(stage: Stage) -> None:
     stage.submit("deposit", accounts, mishap="wait")
     stage.submit("withdraw", accounts, "key", mishap="fail")
     submit_in_turns(stage, accounts, 2, 2)
-    eventually("the first task of each account runs", lambda: stage.starts() == ACCOUNTS)
+    eventually("the first task of each account runs", lambda: all(map(stage.starts, accounts)))
     with stage.without("kill", "n2"):
         stage.submit("deposit", accounts, "single")
         for account in accounts:
@@ -142,7 +142,7 @@ def test_a_flood_keeps_to_its_tenants_limits_and_holds_up_no_other_tenant(stage:
 def test_submits_behind_a_running_task_are_merged_and_their_handles_end_with_one_run(stage: Stage) -> None:
     values = [f"merged-{number}" for number in range(ACCOUNTS)]
     handles = stage.submit("rebuild", values, mishap="wait")
-    eventually("all run", lambda: stage.starts() == ACCOUNTS)
+    eventually("all run", lambda: all(map(stage.starts, values)))
     for node in stage.cluster.nodes:
         with stage.without("kill", node):
             handles += stage.submit("rebuild", values * 50)
