@@ -201,7 +201,8 @@ def disk_lost(stage: Stage) -> None:
     disk. The third node is behind, and must not be elected by a voter that has forgotten everything."""
     nodes = stage.nodes
     leader = nodes.leader()
-    behind, forgetful = stage.random.sample(nodes.followers(), 2)
+    # Do not ask again who leads: after an election in between, one node would have two of the three parts.
+    behind, forgetful = stage.random.sample([each for each in nodes.names if each != leader], 2)
     with stage.during(nodes.killed(behind)):
         stage.flow(80)
         with nodes.faults.standing(nodes.killed(leader)):

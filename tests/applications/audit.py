@@ -6,17 +6,16 @@ state of a single id is the ledger's, which the model checks against the effects
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.applications.facts import ENDED, Facts, Run
+from tests.applications.facts import ENDED, Facts
 from tests.applications.model import Verdict
 from tests.applications.plan import DAY_S, Application, Job, jobs_before
 
 ERRORS = {"raised": "ValueError", "doubted": "InDoubt"}
 """By how a run has ended: a word of its error."""
-UNWRITTEN_S = 8.0
-"""If a node is killed so soon after the end of a run, its history may lack that run."""
 
 
 @dataclass(frozen=True)
@@ -32,10 +31,12 @@ class Audited:
     is_recorded: bool = True
     """Whether the histories surely have all its runs, with their errors, and no other attempts."""
     is_forgettable: bool = False
-    """Whether the only record of its end may have been lost with a node."""
+    """Whether the only record of its end may have been lost with a node: one was killed after it had begun."""
     is_queue_paused: bool = False
     is_merged: bool = False
     """Then it is cancelled, and its own page shows the state of the task into which it was merged."""
+    seen_at: float = math.inf
+    """When it was first seen in its state."""
 
     @property
     def shown_as(self) -> str:
@@ -88,13 +89,16 @@ def audit(
                         head = task_id, "cancelled", queue, f"drawn.{job.name}"
                         yield Audited(*head, is_merged=True)
                     continue
-                is_forgettable = any(_is_near_kill(run, facts) for run in runs)
+                is_forgettable = any(run.began < at for run in runs for at in facts.kills)
                 is_plain = job.worker != "pulled" and not (facts.kills or facts.dead or facts.has_lapses)
                 # After a commit with checks.sql, the task is executed whatever the handler raises.
                 is_recorded = is_plain and not (job.on_doubt == "sql" and job.mishap_is_late)
                 errors = tuple(ERRORS.get(run.how, "") for run in runs)
                 head = task_id, state, queue, f"drawn.{job.name}"
-                yield Audited(*head, waits_for, errors, is_recorded, is_forgettable, queue in paused)
+                seen_at = facts.seen_at.get(task_id, math.inf)
+                yield Audited(
+                    *head, waits_for, errors, is_recorded, is_forgettable, queue in paused, seen_at=seen_at
+                )
 
 
 def _of_killed_owners(app: Application, facts: Facts) -> Iterator[Job]:
@@ -115,7 +119,3 @@ def _ids(job: Job, facts: Facts) -> dict[str, int]:
     submits = (ids for by, ids in facts.ids[job.name].items() if by not in ("undone", "rolled back"))
     found = {task_id: n for ids in submits for n, task_id in enumerate(ids)}
     return found | {run.id: n for n in range(job.count) for run in facts.tasks[job.name, n].runs}
-
-
-def _is_near_kill(run: Run, facts: Facts) -> bool:
-    return any(run.began - 1 < at < run.last + UNWRITTEN_S for at in facts.kills)

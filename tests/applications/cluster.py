@@ -7,10 +7,12 @@ import json
 import math
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from oncekeeper.chaos.harness.node_processes import NodeProcesses
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import http_token
@@ -71,6 +73,18 @@ class NoAnswer(Exception):
     """No node could serve a request."""
 
 
+def whole(ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Waits for an answer that claims to be complete. On a slow machine a node may rightly say that it is behind,
+    or that another did not answer in time. A node that answers with an error is no reason to wait."""
+
+    def look() -> dict[str, Any] | None:
+        answer = ask()
+        silent = set(answer.get("unreachable", ())) - set(answer.get("faults", ()))
+        return None if silent or answer.get("stale") or answer.get("fresh") is False else answer
+
+    return eventually("an answer is complete", look)
+
+
 class Cluster(NodeProcesses):
     def __init__(self, folder: Path, module: str, log_url: str, world: World) -> None:
         log = {"log": log_url, "partitions": PARTITIONS} | (
@@ -107,6 +121,10 @@ class Cluster(NodeProcesses):
             self.signal(node, signal.SIGSTOP if fault == "freeze" else signal.SIGTERM)
         at = time.time() + KILL_AFTER_S[fault]
         self._kill_at[node] = min(at, self._kill_at.get(node, at))
+
+    @property
+    def is_struck(self) -> bool:
+        return bool(self._kill_at)
 
     def tend(self) -> int:
         """Kills the nodes whose time has come, and starts those that do not run. Returns how many have ended."""
@@ -167,7 +185,29 @@ class Cluster(NodeProcesses):
         return True
 
     def is_merged(self, task_id: str) -> bool:
-        return self.request("GET", f"/v1/tasks/{task_id}")["merged_into"] is not None
+        return whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))["merged_into"] is not None
+
+    def lacks_end(self, task_id: str) -> bool:
+        """Whether no history says how an executed or dead task has ended."""
+        task = whole(lambda: self.request("GET", f"/v1/tasks/{task_id}"))
+        if task["state"] == "dead":
+            return not any(each["fence"] == task["fence"] and each["cause"] for each in task["attempts"])
+        is_ruled = any((each["kind"], each["what"]) == ("resolved", "executed") for each in task["events"])
+        return not is_ruled and not any(each["ending"] == "done" for each in task["attempts"])
+
+    def recorded_late_s(self) -> float:
+        """Returns how far the histories are out of order. A node records an attempt when it has settled it, which
+        may be after one that has ended later."""
+        late_ms = 0
+        for node in self.names:
+            after, oldest_ms = "", math.inf
+            while after is not None:
+                page = self.request("GET", f"/v1/tasks?local=1&limit=1000&after={after}", node=node)
+                for attempt in page["attempts"]:
+                    oldest_ms = min(oldest_ms, attempt["ended_ms"])
+                    late_ms = max(late_ms, attempt["ended_ms"] - oldest_ms)
+                after = page["next"]
+        return late_ms / 1000
 
     def unstarted(self, handler: str) -> dict[str, str]:
         """Returns the state of each task of this handler that waits, is delayed, or is cancelled."""

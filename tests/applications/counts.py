@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tests.applications.audit import Audited
@@ -19,7 +19,11 @@ def differences(what: str, shown: Mapping[Any, object], true: Mapping[Any, objec
 
 
 def wrong_counts(
-    ask: Window, tasks: Sequence[Audited], paused: set[str], handlers: set[str]
+    ask: Window,
+    tasks: Sequence[Audited],
+    paused: set[str],
+    handlers: set[str],
+    is_lost: Callable[[Audited], bool],
 ) -> Iterator[str]:
     states = Counter(task.state for task in tasks)
     if status := ask("/v1/status", {}):
@@ -44,7 +48,7 @@ def wrong_counts(
     if attention := ask("/v1/attention", {}):
         yield from _of_needs(attention["needs"], states, paused)
     if errors := ask("/v1/errors", {}):
-        yield from _of_errors(errors, tasks)
+        yield from _of_errors(errors, tasks, is_lost)
     if suspects := ask("/v1/suspects", {"limit": 1000}):
         shown = {row["id"]: (row["queue"], row["handler"]) for row in suspects["suspects"]}
         in_doubt = {task.id: task for task in tasks if task.state == "suspect"}
@@ -87,13 +91,15 @@ def _of_needs(needs: list[dict[str, Any]], states: Counter[str], paused: set[str
     yield from differences("attention", shown, true)
 
 
-def _of_errors(answer: dict[str, Any], tasks: Sequence[Audited]) -> Iterator[str]:
+def _of_errors(
+    answer: dict[str, Any], tasks: Sequence[Audited], is_lost: Callable[[Audited], bool]
+) -> Iterator[str]:
     rows = answer["errors"]
     if answer["unreachable"]:
         yield f"errors: {answer['unreachable']} are called unreachable"
     dead = [task for task in tasks if task.state == "dead"]
     shown = sum(row["dead"] for row in rows)
-    if not sum(not task.is_forgettable for task in dead) <= shown <= len(dead):
+    if shown != len(dead) and not len(dead) - sum(map(is_lost, dead)) <= shown <= len(dead):
         yield f"errors: the causes have {shown} dead letters, and there are {len(dead)}"
     shown = sum(row["failed"] for row in rows if row["title"].startswith("ValueError"))
     failures = [task for task in tasks for error in task.errors if error == "ValueError"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from types import ModuleType
 
 from tests.applications.audit import Audited
@@ -72,8 +73,9 @@ class Extras:
             for task in self._tasks
         ]
 
-    def audited(self) -> list[Audited] | None:
-        """Returns None while the ledger does not have the tasks in their planned states."""
+    def audited(self, has_losses: bool) -> list[Audited] | None:
+        """Returns None while the ledger does not have the tasks in their planned states. ``has_losses``: whether
+        a process was killed since they were submitted, as a task of a resumed queue may ask for."""
         states = self._cluster.states([[task.id for task in self._tasks], self._rated])
         is_rated = Counter(states[task_id] for task_id in self._rated) == {
             "executed": 1,
@@ -81,7 +83,13 @@ class Extras:
         }
         if not is_rated or any(states[task.id] != task.state for task in self._tasks):
             return None
-        return self._tasks + [
+        tasks = [
+            replace(task, is_recorded=False, is_forgettable=True)
+            if has_losses and task.id in self.runs
+            else task
+            for task in self._tasks
+        ]
+        return tasks + [
             Audited(
                 each,
                 states[each],

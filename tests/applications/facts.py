@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 ENDED = ("executed", "dead", "cancelled")
 OF_CUTS = ("OperationalError", "LogUnusable", "SubmitFailed", "UnknownSubmit")
 REPEATS_S = 4  # a node answers "unknown" after five seconds at the earliest
+LOOK_S = 0.05  # the pause between two looks at the processes
 
 
 @dataclass
@@ -60,6 +62,10 @@ class Facts:
         self.finished: dict[int, str] = {}
         """The error with which each program has ended; empty if there was none."""
         self.states: dict[str, str] = {}
+        self.seen_at: dict[str, float] = {}
+        """When each task was first seen in its state."""
+        self.looks: list[float] = []
+        """When the processes were looked at."""
         self.alive: dict[int, float] = {}
         """When each process that ran a task was last seen alive."""
         self.dead: set[int] = set()
@@ -68,12 +74,19 @@ class Facts:
         self.lost_workers: dict[str, float] = {}
         """When each remote worker was killed, or frozen before that. Its journal is lost with it."""
         self.is_cut = False
+        self.is_struck = False
+        """Whether a node is about to end, and not yet among the ``kills``."""
         self.has_lapses = False
         """Whether a node has lost its session and lived on. Nobody plans that, but a slow machine can cause it."""
         self.crashes: list[Crash] = []
         self.suspected: dict[Crash, str] = {}
         """Why the claim of a crashed run became a suspect: "doubt" if its node has reported the crash."""
         self.lines: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
+
+    def lived_s(self, pid: int, since: float) -> float:
+        """Returns how long a process has lived after this time, counted in looks. A machine that stalls makes no
+        looks, so such time does not count as time in which the process could work."""
+        return LOOK_S * (bisect(self.looks, self.alive[pid]) - bisect(self.looks, since))
 
     def take(self, line: dict[str, Any]) -> None:
         what, job = line["what"], line["job"]
@@ -85,11 +98,13 @@ class Facts:
             task.asked = task.asked or line["at"]
         elif what == "wish":
             self.is_cut |= line["fault"] == "cut"
+            self.is_struck = True
         elif what == "act":
             # The client asks the next node if one dies or says "unknown". The first may have done what was asked.
             is_repeated = line["at"] > line["asked"] + REPEATS_S or any(
                 at > line["asked"] for at in self.kills
             )
+            is_repeated |= self.is_struck
             task.acts.append(
                 line | {"answer": "unknown"} if is_repeated and line["answer"] == "refused" else line
             )

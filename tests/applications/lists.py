@@ -6,8 +6,10 @@ tasks the list *must* have, and which it *may* have. The two differ only where a
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import combinations, pairwise
 from random import Random
@@ -21,8 +23,6 @@ from tests.applications.windows import Window
 FILTERS = ("queue", "handler", "error", "cause", "since", "until", "due_before")
 PARTS = ("blocked", "paused", "retrying")
 WORDS = ("ValueError", "InDoubt", "not registered")
-OUT_OF_ORDER_S = 5.0
-"""A task is recorded when it is settled, so a slow node may record it after one that ended later."""
 DRIFT_S = 2.0
 """Times that follow the ledger's clock may differ by this much from one answer to the next."""
 Row = dict[str, Any]
@@ -38,10 +38,21 @@ def _seconds(text: str | None) -> float:
     return datetime.fromisoformat(text).timestamp() if text else 0
 
 
+@dataclass(frozen=True)
+class Records:
+    """What the lists are made from."""
+
+    is_indexed: bool
+    """Whether the log can find the message of a cancelled task."""
+    late_s: float
+    """How far the history of a node is out of order, at most."""
+    is_lost: Callable[[Audited], bool]
+    """Whether the record of a task's end was lost with a node."""
+
+
 class Lists:
-    def __init__(self, ask: Window, tasks: Sequence[Audited], random: Random, is_indexed: bool) -> None:
-        """``is_indexed``: whether the log can find the message of a cancelled task."""
-        self._ask, self._random, self._is_indexed = ask, random, is_indexed
+    def __init__(self, ask: Window, tasks: Sequence[Audited], random: Random, records: Records) -> None:
+        self._ask, self._random, self._records, self._is_indexed = ask, random, records, records.is_indexed
         self._tasks = {task.id: task for task in tasks}
         self._whole: dict[tuple[str, ...], list[Row]] = {}
         causes = (ask("/v1/errors", {}) or {})["errors"]
@@ -113,7 +124,7 @@ class Lists:
             names = query.get("queue", task.queue), query.get("handler", task.handler)
             if not self._is_in(task, state) or names != (task.queue, task.handler):
                 continue
-            is_sure, is_possible = not (task.is_forgettable and state == "executed"), True
+            is_sure = is_possible = True
             if word:
                 # A dead letter or a suspect is found by the error that has made it one.
                 only_last = state == "dead" or (state == "suspect" and "cause" not in query)
@@ -135,8 +146,11 @@ class Lists:
         if {"since", "until", "due_before"} & set(query):
             must &= {row["id"] for row in self._untimed(query) if _is_within(row, query, -drift_s)}
         shown = Counter(row["id"] for row in rows)
+        lacking = must - shown.keys()
+        if state == "executed":
+            lacking = {each for each in lacking if not self._records.is_lost(self._tasks[each])}
         for what, ids in (
-            ("lacks", must - shown.keys()),
+            ("lacks", lacking),
             ("wrongly has", shown.keys() - may),
             ("has twice", {each for each, count in shown.items() if count > 1}),
             ("has outside of its times", {row["id"] for row in rows if not _is_within(row, query, drift_s)}),
@@ -149,14 +163,27 @@ class Lists:
             ):
                 yield f"{complaint}: {row} is {task}"
         if state in ("", "executed", "dead", "cancelled"):
-            oldest_s = float("inf")
+            is_of_history = state in ("", "executed") or "cause" in query or (word and state == "cancelled")
+            until = math.inf
             for row in rows:
-                oldest_s = min(oldest_s, _seconds(row["ended"]))
-                if _seconds(row["ended"]) > oldest_s + OUT_OF_ORDER_S:
+                if _seconds(row["ended"]) > until + 0.0005:  # times are whole milliseconds
                     yield f"is not newest first at task {row['id']}"
+                until = min(until, self._recorded_by(row, bool(is_of_history)))
         dues = [_seconds(row["due"]) for row in rows if state in ("delayed", "retrying") and not word]
         if any(due > later + DRIFT_S for due, later in pairwise(dues)):
             yield "is not in the order of due times"
+
+    def _recorded_by(self, row: Row, is_of_history: bool) -> float:
+        """Returns the latest time at which a task may have ended that is listed after this one."""
+        ended = _seconds(row["ended"])
+        if is_of_history:
+            return ended + self._records.late_s
+        if row["state"] != "dead" or row["id"] not in self._tasks:
+            return ended
+        # Dead letters have the order in which they were stored. That was before we saw this one, unless it has
+        # died again between two looks.
+        seen_at = self._tasks[row["id"]].seen_at
+        return seen_at if seen_at >= ended else math.inf
 
     def _wrong_row(self, row: Row, task: Audited, state: str, word: str) -> str:
         names = (row["queue"], row["handler"])

@@ -23,7 +23,7 @@ from itertools import pairwise
 
 from tests.applications import values
 from tests.applications.facts import ENDED, Facts, Run, Task
-from tests.applications.plan import DAY_S, Application, Job, Step
+from tests.applications.plan import DAY_S, HARMLESS, Application, Job, Step
 
 # If a process lives so long after a handler's end, the worker has written that end down. After a return it first
 # stores tasks and the result.
@@ -50,6 +50,8 @@ class Verdict:
     waits: list[Wait] = field(default_factory=list)
     ids: list[str] = field(default_factory=list)
     """Of all tasks that exist."""
+    may_strike: bool = False
+    """Whether a task that kills a process may still start without a person."""
 
     @property
     def is_settled(self) -> bool:
@@ -100,6 +102,7 @@ class _Model:
         self._judge_steps(app.steps, None, facts.began[app.seed])
         self.verdict.wrong += values.wrong(app, facts, self.has_losses)
         self.verdict.waits = [self._behind_value(wait) for wait in self.verdict.waits]
+        self.verdict.may_strike = self._may_strike()
         for job in app.jobs():
             for value in {job.value(n) for n in range(job.count)}:
                 self._judge_limits(job.name, self._tasks(job, value), job.concurrency, job.rate)
@@ -113,6 +116,23 @@ class _Model:
     def _tasks(self, job: Job, value: int | None = None) -> list[Task]:
         return [self.facts.tasks[job.name, n] for n in range(job.count) if value in (None, job.value(n))]
 
+    def _may_strike(self) -> bool:
+        def is_held(task: _Known) -> bool:
+            return task.state == "suspect" and (task.job.on_doubt == "hold" or task.job.act == "stop")
+
+        def is_over(job: Job) -> bool:
+            return any(task.state in ENDED or is_held(task) for task in self.known[job.name])
+
+        moving = [
+            task
+            for wait in self.verdict.waits
+            for task in self.known[wait.job]
+            if (task.id, wait.reason) == (wait.id, "nothing")
+            and not (is_held(task) or (self.app.pauses_queue and task.job.queue))
+        ]
+        killers = [job for job in self.app.jobs() if job.mishap not in HARMLESS or job.act == "stop"]
+        return bool(moving) and not all(map(is_over, killers))
+
     def _is_in_doubt(self, run: Run) -> bool:
         if run.how in ("doubted", "crashed", "stopped", "was cut"):
             return True
@@ -120,9 +140,8 @@ class _Model:
             was_down = any(run.last - SETTLED_AFTER_KILL_S < at < lost for at in self.facts.kills)
             if lost < run.last + (SETTLED_AFTER_KILL_S if was_down else SETTLED_S):
                 return True
-        return run.pid in self.facts.dead and self.facts.alive[run.pid] < run.last + NOTED_S.get(
-            run.how, math.inf
-        )
+        noted_s = NOTED_S.get(run.how, math.inf)
+        return run.pid in self.facts.dead and self.facts.lived_s(run.pid, run.last) < noted_s
 
     # --- which tasks exist --------------------------------------------------------------------------------------
 
@@ -399,13 +418,19 @@ class _Model:
 
     # --- limits -------------------------------------------------------------------------------------------------
 
+    def _counted_until(self, run: Run) -> float:
+        """A program may go on with a pulled task when its node has died. Limits do not count that task."""
+        pulled = (task for job in self.app.jobs() if job.worker == "pulled" for task in self._tasks(job))
+        if run.pid in self.facts.dead and any(run in task.runs for task in pulled):
+            return min(run.last, self.facts.alive[run.pid])
+        return run.last
+
     def _judge_limits(
         self, name: str, tasks: list[Task], concurrency: int, rate: tuple[int, int] | None
     ) -> None:
         runs = [run for task in tasks for run in task.runs]
-        at_once = max(
-            (sum(other.began <= run.began < other.last for other in runs) for run in runs), default=0
-        )
+        spans = [(run.began, self._counted_until(run)) for run in runs]
+        at_once = max((sum(began <= run.began < until for began, until in spans) for run in runs), default=0)
         if concurrency and at_once > concurrency:
             self.verdict.wrong.append(f"{name} ran {at_once} tasks at once, with concurrency={concurrency}")
         # A handler's first line may come late. So this counts from the program's begin, and not between starts.

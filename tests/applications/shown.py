@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from functools import cache
 from itertools import islice
 from random import Random
 from typing import Any
@@ -13,7 +14,7 @@ from tests.applications import windows
 from tests.applications.audit import Audited
 from tests.applications.cluster import Cluster
 from tests.applications.counts import wrong_counts, wrong_metrics
-from tests.applications.lists import Lists, all_searches
+from tests.applications.lists import Lists, Records, all_searches
 
 SIMPLEST = 33
 """The searches of each state without a filter, by queue and by handler. The API is always asked these."""
@@ -50,6 +51,8 @@ def _complaints(
     yield from wrong_metrics(
         [cluster.request("GET", "/v1/snapshot", node=node) for node in cluster.names], tasks
     )
+    is_lost = cache(lambda task: task.is_forgettable and cluster.lacks_end(task.id))
+    records = Records(cluster.is_indexed, cluster.recorded_late_s(), is_lost)
     every = all_searches()
     chosen = every[:SIMPLEST] + random.sample(every[SIMPLEST:], max(0, min(searches, len(every)) - SIMPLEST))
     for name, ask, some in (
@@ -57,8 +60,8 @@ def _complaints(
         ("command line", windows.command_line(cluster), random.sample(chosen, len(chosen) // 10)),
         ("console", stack.enter_context(windows.console(cluster)), random.sample(chosen, len(chosen) // 10)),
     ):
-        yield from (f"{name}, {text}" for text in wrong_counts(ask, tasks, paused, handlers))
-        lists = Lists(ask, tasks, random, cluster.is_indexed)
+        yield from (f"{name}, {text}" for text in wrong_counts(ask, tasks, paused, handlers, is_lost))
+        lists = Lists(ask, tasks, random, records)
         yield from (f"{name}, {text}" for search in some for text in lists.wrong(*search))
     yield from _of_single_tasks(cluster, tasks)
     yield from _of_searches(cluster, tasks, random)

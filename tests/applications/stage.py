@@ -26,7 +26,7 @@ import psycopg
 from tests.applications.audit import audit
 from tests.applications.cluster import NODES_USER, Cluster, NoAnswer, RemoteCluster
 from tests.applications.extras import HANDLERS, Extras
-from tests.applications.facts import ENDED, Facts
+from tests.applications.facts import ENDED, LOOK_S, Facts
 from tests.applications.model import Verdict, Wait, judge
 from tests.applications.people import Over, User, cancel_stuck, close_holders, pull, rule_on_held
 from tests.applications.plan import FORGETS_S, Application, World, draw
@@ -126,6 +126,7 @@ class _Stage:
         if not searches:
             self.goes_on.set()
         self.extras: Extras | None = None
+        self.losses_before_extras = 0
         self.wrongly_shown: list[str] = []
         self.audited = Counter[str]()
 
@@ -221,16 +222,18 @@ class _Stage:
 
     def _watch(self) -> None:
         """Reads the witness's lines, kills the nodes that handlers ask for, and notes which processes live."""
-        while not self.over.wait(0.05):
+        while not self.over.wait(LOOK_S):
             with self.lock:
                 self._read_lines()
+                self.facts.looks.append(now := time.time())
                 for pid in self.facts.alive.keys() - self.facts.dead:
-                    now = time.time()
                     if _is_alive(pid):
                         self.facts.alive[pid] = now
                     else:
                         self.facts.dead.add(pid)
-                self.facts.kills += [time.time()] * self.cluster.tend()
+                ended = self.cluster.tend()
+                self.facts.kills += [time.time()] * ended
+                self.facts.is_struck = self.cluster.is_struck
 
     def _read_lines(self) -> None:
         *lines, self.rest = (self.rest + self.file.read()).split(b"\n")
@@ -273,9 +276,19 @@ class _Stage:
         self._note(self.cluster.states(list(alike.values())))
 
     def _note(self, states: dict[str, str]) -> None:
-        if not states.items() <= self.facts.states.items():
-            self.facts.states |= states
+        if changed := dict(states.items() - self.facts.states.items()):
+            self.facts.states |= changed
             self.news_at = time.time()
+            self.facts.seen_at |= dict.fromkeys(changed, self.news_at)
+
+    def _is_whole(self) -> bool:
+        """The time in which a node is away is no quiet time, because its tasks go on when it is back."""
+        if not (is_whole := self.cluster.is_whole()):
+            self.news_at = time.time()
+        return is_whole
+
+    def _losses(self) -> int:
+        return len(self.facts.kills) + len(self.facts.dead)
 
     def _ask_losses(self) -> None:
         """Finds out what was lost with a session. Of crashes, that matters only if their task has crashed again."""
@@ -299,10 +312,17 @@ class _Stage:
         """Waits for a quiet point, compares, and lets people go on."""
         self._look()
         self._ask_states()
-        is_quiet = time.time() - self.news_at > QUIET_S and len(self.facts.began) == len(self.apps)
-        if not is_quiet or not self.cluster.is_whole():
+        quiet_s = time.time() - self.news_at
+        if not self._is_whole() or quiet_s <= QUIET_S or len(self.facts.began) < len(self.apps):
             return
-        self.extras = self.extras or Extras(self.cluster, self.module, self.world)  # now no kill harms them
+        if self.extras is None:
+            # No kill may harm them. On a slow machine, all may be quiet while the worker of a killer starts.
+            with self.lock:
+                if quiet_s < PATIENCE_S and any(judge(app, self.facts).may_strike for app in self.apps):
+                    return
+            self.witness.write("extras", "", 0)
+            self.losses_before_extras = self._losses()
+            self.extras = Extras(self.cluster, self.module, self.world)
         if self._compare("in the middle"):
             self.witness.write("release", "", 0)
             self.extras.release()
@@ -313,7 +333,7 @@ class _Stage:
         meanwhile, or may be about to, such as one that waits for its check."""
         if self.extras is None:
             return True
-        if (extras := self.extras.audited()) is None:
+        if (extras := self.extras.audited(self._losses() > self.losses_before_extras)) is None:
             return False
         self._ask_losses()
         news_at, began = self.news_at, time.time()
@@ -342,7 +362,7 @@ class _Stage:
         self._ask_states()
         quiet_s = time.time() - self.news_at
         self.has_rested |= quiet_s > QUIET_S and len(self.facts.began) == len(self.apps)
-        if not self.has_rested or not self.cluster.is_whole():
+        if not self.has_rested or not self._is_whole():
             return None
         self._ask_losses()
         with self.lock:

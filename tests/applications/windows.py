@@ -1,7 +1,8 @@
 """The three ways in which people see a cluster: its API, the command line, and the console's server.
 
 Each is a function that takes a path of the API with its parameters, and returns the answer in the API's form. It
-returns None if this way does not offer the path, and raises Refused.
+returns None if this way does not offer the path, and raises Refused. It waits for an answer that claims to be
+complete.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import asyncio
 import io
 import json
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 from aiohttp import CookieJar
 from aiohttp.test_utils import TestClient, TestServer
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.console.access import Person, Signer
@@ -26,7 +27,7 @@ from oncekeeper.console.node_client import NodeClient
 from oncekeeper.console.server import READS, ConsoleServer
 from oncekeeper.errors import Refused
 from oncekeeper.node.cluster.directory import read_secret
-from tests.applications.cluster import Cluster, NoAnswer
+from tests.applications.cluster import Cluster, NoAnswer, whole
 
 T = TypeVar("T")
 Window = Callable[[str, Mapping[str, object]], dict[str, Any] | None]
@@ -50,15 +51,13 @@ def api(cluster: Cluster) -> Window:
         nonlocal asked
         asked += 1
         node = cluster.names[asked % len(cluster.names)]
-        return cluster.request("GET", f"{path}?{urlencode(query)}", node=node)
+        return whole(lambda: cluster.request("GET", f"{path}?{urlencode(query)}", node=node))
 
     return ask
 
 
 def command_line(cluster: Cluster) -> Window:
-    def ask(path: str, query: Mapping[str, object]) -> dict[str, Any] | None:
-        if path not in COMMANDS:
-            return None
+    def once(path: str, query: Mapping[str, object]) -> dict[str, Any]:
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in query.items()]
         with redirect_stdout(io.StringIO()) as printed, redirect_stderr(io.StringIO()) as notes:
             run([*COMMANDS[path].split(), *flags, "--json", f"--cluster={cluster.cluster.dir}"])
@@ -67,7 +66,7 @@ def command_line(cluster: Cluster) -> Window:
             raise Refused(str(answer["error"]), 400)
         return answer
 
-    return ask
+    return lambda path, query: whole(lambda: once(path, query)) if path in COMMANDS else None
 
 
 @contextmanager
@@ -97,11 +96,8 @@ def console(cluster: Cluster) -> Iterator[Window]:
 
     def ask(path: str, query: Mapping[str, object]) -> dict[str, Any] | None:
         if path in ("/v1/status", "/v1/queues", "/v1/attention"):  # pages get all three as one picture
-            until = time.monotonic() + 60
-            while not (picture := wait(get("/v1/me"))["picture"]) and time.monotonic() < until:
-                time.sleep(0.05)
-            return dict(picture)
-        return wait(get(f"{path}?{urlencode(query)}")) if path in READS else None
+            return whole(lambda: eventually("a picture", lambda: wait(get("/v1/me"))["picture"]))
+        return whole(lambda: wait(get(f"{path}?{urlencode(query)}"))) if path in READS else None
 
     thread.start()
     try:

@@ -159,12 +159,14 @@ class Run:
 
     def crash_later(self, calls: int) -> None:
         """Ends the process when this thread has called so many more functions: while the worker stores what the
-        handler has left, or soon after."""
+        handler has left, or soon after. An idle thread may get there only in another task, which must not be one of
+        extras.py."""
+        had_extras = bool(self._witness.find("extras", "", 0))
 
         def count(frame: object, event: str, argument: object) -> None:
             nonlocal calls
             calls -= event == "call"
-            if not calls:
+            if not calls and had_extras == bool(self._witness.find("extras", "", 0)):
                 self.crash()
 
         sys.setprofile(count)

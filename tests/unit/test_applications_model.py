@@ -175,3 +175,36 @@ def test_a_seed_always_gives_the_same_valid_python(world: str) -> None:
 
     assert first == second
     compile(first, "drawn", "exec")
+
+
+@pytest.mark.parametrize(("looks", "is_forgiven"), [(3, True), (40, False)])
+def test_a_worker_had_no_time_to_note_an_end_while_the_machine_stalled(looks: int, is_forgiven: bool) -> None:
+    facts = Facts()
+    facts.began[0], facts.states = 0, {"a": "executed"}
+    for pid, how in enumerate(("gave up", "returned")):
+        line = {"job": "a", "n": 0, "at": 10 * pid, "token": how}
+        facts.take(line | {"what": "start", "by": "program", "id": "a", "pid": pid})
+        if how == "returned":
+            facts.take(line | {"what": "effect"})
+        facts.take(line | {"what": "end", "how": how})
+    facts.looks = [2 * (at + 1) / looks for at in range(looks)]
+    facts.alive[0], facts.dead = 2, {0}
+    app = Application(0, WORLDS["kills"], [Step("plain", [Job("a", on_doubt="rerun")])])
+
+    assert judge(app, facts).wrong == ([] if is_forgiven else ["a ran again after it had given up"])
+
+
+@pytest.mark.parametrize(
+    ("story", "states", "may_strike"),
+    [
+        ("", {"a": "waiting", "b": "waiting"}, True),
+        ("a1 returned", {"b": "waiting"}, True),
+        ("a1 doubted", {"a": "suspect", "b": "waiting"}, False),
+        ("a1 gave-up", {"a": "dead", "b": "waiting"}, False),
+        ("a1 returned, b1 returned", {}, False),
+    ],
+)
+def test_a_kill_is_expected_while_its_task_can_start_without_a_person(
+    story: str, states: dict[str, str], may_strike: bool
+) -> None:
+    assert judged([A, Job("b", after=[A], mishap="kill node")], story, **states).may_strike == may_strike
