@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
@@ -12,7 +10,6 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
@@ -24,10 +21,10 @@ from oncekeeper.node.leader.merge_lister import MergeLister
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
+from oncekeeper.node.leader.time_keeper import TimeKeeper
 from oncekeeper.node.leader.version_raiser import VersionRaiser
 from oncekeeper.node.ports import GuardPart, Parts
 from oncekeeper.raft.ledger.commands import (
-    Advance,
     Answer,
     Command,
 )
@@ -35,8 +32,6 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.replica import Replica
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.worker.messages import HandlerInfo
-
-ADVANCE_MS = 500
 
 
 class LeaderJobs:
@@ -63,9 +58,6 @@ class LeaderJobs:
     ) -> None:
         config, log, clock = parts.config, parts.log, parts.clock
         self._parts = parts
-        self._config = config
-        self._clock = clock
-        self._ledger = ledger
         self._replica = replica
         self._proposer = proposer
         self._guard = guard
@@ -74,6 +66,7 @@ class LeaderJobs:
         def is_leader() -> bool:
             return replica.is_leader
 
+        self._time_keeper = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader)
         self._requeuer = TaskRequeuer(
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )
@@ -101,8 +94,8 @@ class LeaderJobs:
 
     def start(self) -> None:
         """Starts the jobs that run at intervals. Call it when the node is admitted."""
-        self._spawn(self._keep_time())
         for job in (
+            self._time_keeper,
             self.silent,
             self._requeuer,
             self.delay_cleaner,
@@ -127,25 +120,6 @@ class LeaderJobs:
         """If this node leads, appends these tasks to the log again, as far as they are parked and may run."""
         if self.leads():
             self._spawn(self._requeuer.those(ids))
-
-    async def _keep_time(self) -> None:
-        """While this node leads, moves the ledger's clock on by the time that has passed here.
-
-        Time without a leader is not counted. That only makes leases longer, which is safe.
-        """
-        last: float | None = None
-        while True:
-            step_ms = self._ledger.limits.step_ms(ADVANCE_MS, self._ledger.values.starts.windows)
-            await asyncio.sleep(step_ms / 1000)
-            if not self._replica.is_leader:
-                last = None
-                continue
-            now = self._clock.monotonic_ms()
-            if last is not None:
-                advance = Advance(self._config.node_id, int(now - last))
-                with contextlib.suppress(Unavailable, OutcomeUnknown):
-                    await self._proposer.propose((advance,), timeout_ms=ADVANCE_MS)
-            last = now
 
     async def _propose(self, commands: tuple[Command, ...]) -> tuple[Answer, ...]:
         return (await self._proposer.propose(commands)).answers

@@ -1,0 +1,55 @@
+"""While this node leads, moves the ledger's clock on by the time that has passed here.
+
+Time without a leader is not counted. That only makes leases longer, which is safe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from attrs import define, field
+
+from oncekeeper.node.api import OutcomeUnknown, Unavailable
+from oncekeeper.node.effects.proposer import Proposer
+from oncekeeper.node.ports import Clock
+from oncekeeper.raft.ledger.commands import Advance
+from oncekeeper.raft.ledger.ledger import Ledger
+
+ADVANCE_MS = 500
+WINDOW_KEPT_MS = 2_000
+"""The ledger knows the window of a value's rate only while it counts starts. It forgets them just before the next
+tasks start, and a long step at that moment would lengthen each window. So the steps stay short for this time."""
+
+
+@define(eq=False, slots=False)
+class TimeKeeper:
+    _node_id: str
+    _ledger: Ledger
+    _proposer: Proposer
+    _clock: Clock
+    _is_leader: Callable[[], bool]
+
+    _windows: dict[int, float] = field(factory=dict, init=False)
+    """When the ledger last had starts under each window."""
+
+    async def run(self) -> None:
+        last: float | None = None
+        while True:
+            await asyncio.sleep(self._step_ms() / 1000)
+            if not self._is_leader():
+                last = None
+                continue
+            now = self._clock.monotonic_ms()
+            if last is not None:
+                with suppress(Unavailable, OutcomeUnknown):
+                    advance = Advance(self._node_id, int(now - last))
+                    await self._proposer.propose((advance,), timeout_ms=ADVANCE_MS)
+            last = now
+
+    def _step_ms(self) -> int:
+        now_ms = self._clock.monotonic_ms()
+        kept = {each: at_ms for each, at_ms in self._windows.items() if now_ms - at_ms < WINDOW_KEPT_MS}
+        self._windows = kept | dict.fromkeys(self._ledger.values.starts.windows, now_ms)
+        return self._ledger.limits.step_ms(ADVANCE_MS, self._windows)
