@@ -29,7 +29,7 @@ Rules that hold:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import assert_never
 
 import msgspec
@@ -128,7 +128,7 @@ class Coordinator:
                 if ids is None:
                     state.lines.freed(None)
             case m.PlacesFreed(keys):
-                state.lines.freed(keys)
+                intake.freed(keys)
             case m.TasksEnded(ids):
                 state.dependents.ended(ids)
             case m.FlowsWalked():
@@ -240,9 +240,9 @@ class Coordinator:
     def flows(self) -> Flows:
         return self._state.dependents.flows
 
-    def waits_for(self, keys: Iterable[bytes]) -> bool:
+    def waits_for(self, keys: tuple[bytes, ...]) -> bool:
         """Whether tasks may wait here for one of these values, so that the node must send ``PlacesFreed``."""
-        return self._state.lines.waits_for(keys)
+        return self._state.partitions.waits_for(keys) or self._state.lines.waits_for(keys)
 
     @property
     def running_tasks(self) -> int:

@@ -250,6 +250,12 @@ class Intake:
         for piece in join_placed(pieces, self.may_join):
             self._line_up_free(piece)
 
+    def freed(self, keys: tuple[bytes, ...]) -> None:
+        """The limits of these values may let a further task have a place, or start."""
+        self._lines.freed(keys)
+        for piece in self._partitions.take_freed(keys):
+            self.back(piece)
+
     def ready_at_once(self, pieces: list[TaskSlice]) -> list[TaskSlice]:
         """Returns tasks of one partition and handler, which are asking for places, ready for a claim. Returns none
         of them if one may have to wait for more than its place."""
@@ -274,13 +280,15 @@ class Intake:
         piece.enter(SliceState.SORTING)
         wall_ms = self._state.wall_ms
         if wait_ms := self._ledger.values.wait_ms(place):
-            # Look less often as the wait goes on, and so in the end from the store.
+            # Look less often as the wait goes on, and so in the end from the store. In memory, ``freed`` usually
+            # ends the wait before that.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - place.since_ms) // 10, RATE_LOOK_MS_MAX))
         wait_ms = place.due_ms - wall_ms if place.due_ms > wall_ms else wait_ms
         if is_far_retry(wait_ms) and self._state.delays is not None:
             self._state.delays.hand_on(piece, wall_ms + wait_ms)
         elif wait_ms > 0:
-            self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
+            look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
+            self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if place.due_ms > wall_ms else place.key)
         else:
             if place.due_ms:
                 # It takes the turn of the tasks that it has replaced. Otherwise a steady stream of submits would

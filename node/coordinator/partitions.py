@@ -10,7 +10,6 @@ ledger, but they neither wait here nor move the position, because the partition'
 
 from __future__ import annotations
 
-import heapq
 import itertools
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping
@@ -21,6 +20,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.left_tasks import LeftLine, LeftTasks
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
 from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, line_name
+from oncekeeper.node.coordinator.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
 _WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
@@ -124,10 +124,8 @@ class Partitions:
     def __init__(self, settings: CoordinatorSettings) -> None:
         self._settings = settings
         self._epochs = itertools.count(1)
-        self._turns = itertools.count(1)
         self._owned: dict[int, _Partition] = {}
-        self._waiting: list[tuple[int, int, TaskSlice, Outcome | None]] = []
-        """A heap by the time to look again."""
+        self._waiting = TimedWaits()
         self.queues: Mapping[int, str] = {}
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self.paused: frozenset[str] = frozenset()
@@ -145,8 +143,7 @@ class Partitions:
             at = positions[number]
             self._owned[number] = _Partition(next(self._epochs), Offsets(at), at, at)
         if gone:
-            self._waiting = [entry for entry in self._waiting if entry[2].partition not in gone]
-            heapq.heapify(self._waiting)
+            self._waiting.take_if(lambda piece, _: piece.partition in gone)
         return gone
 
     def __len__(self) -> int:
@@ -213,12 +210,19 @@ class Partitions:
 
     # --- waiting by time --------------------------------------------------------------------------------------
 
-    def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None) -> None:
+    def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
         """Lets the piece wait. ``why``: NEW if only the due time in its message is ahead; None if only another
-        node has its handler; else the ledger's outcome."""
+        node has its handler; else the ledger's outcome. ``value``: the key for which ``take_freed`` ends the
+        wait early."""
         piece.enter(_WAITING.get(why, SliceState.TIMED))
         if self.is_ours(piece):
-            heapq.heappush(self._waiting, (until_ms, next(self._turns), piece, why))
+            self._waiting.add(piece, until_ms, why, value)
+
+    def waits_for(self, values: Iterable[bytes]) -> bool:
+        return self._waiting.has_any(values)
+
+    def take_freed(self, values: Iterable[bytes]) -> list[TaskSlice]:
+        return self._waiting.take_of(values)
 
     def take_early(self, numbers: frozenset[int]) -> list[TaskSlice]:
         """Takes out and returns the delayed tasks of these partitions that the ledger does not grant yet."""
@@ -226,21 +230,16 @@ class Partitions:
         def is_meant(piece: TaskSlice, why: Outcome | None) -> bool:
             return why is Outcome.EARLY and piece.partition in numbers and piece.is_delayed
 
-        taken = [piece for _, _, piece, why in self._waiting if is_meant(piece, why)]
-        if taken:
-            self._waiting = [entry for entry in self._waiting if not is_meant(entry[2], entry[3])]
-            heapq.heapify(self._waiting)
-        return taken
+        return self._waiting.take_if(is_meant)
 
     def waiting(self) -> list[tuple[TaskSlice, Outcome | None]]:
-        return [(piece, why) for _, _, piece, why in self._waiting]
+        return list(self._waiting)
 
     def due(self, now_ms: int) -> Iterable[TaskSlice]:
-        while self._waiting and self._waiting[0][0] <= now_ms:
-            yield heapq.heappop(self._waiting)[2]
+        return self._waiting.due(now_ms)
 
     def next_due_ms(self) -> int | None:
-        return self._waiting[0][0] if self._waiting else None
+        return self._waiting.next_due_ms()
 
     # --- reading ----------------------------------------------------------------------------------------------
 
@@ -366,8 +365,8 @@ class Partitions:
         counted as ready, delayed and so on like all others, but stand below the position. ``left_rows``: those of
         them that wait in the store for room in their line.
         """
-        early = [piece for _, _, piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
-        elsewhere = [piece for _, _, piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
+        early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
+        elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
         waiting, delayed, suspects = _counts((*ready, *elsewhere)), _counts((*early, *kept)), _counts(doubted)
         views = []
         for number, partition in sorted(self._owned.items()):

@@ -272,6 +272,28 @@ def test_one_proposal_settles_a_task_and_claims_the_next_of_its_account(monkeypa
     assert world.starts_of(7) == [first, second]
 
 
+@pytest.mark.parametrize(
+    "rule",
+    [ValueRule("account", 1, unique="waiting"), ValueRule("account", debounce_ms=200, debounce_max_ms=900)],
+)
+def test_a_task_with_a_place_starts_when_the_run_before_it_ends_without_waiting_for_a_time(monkeypatch, rule):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.sync": rule}, nodes=1)
+    node = world.nodes["n1"]
+    tasks = []
+    for _ in range(2):
+        tasks += world.put("app.sync", [7])
+        for _ in range(20):
+            node.answer_all()
+            world.pass_time(100)
+    for _ in tasks:
+        assert len(node.works) == 1
+        node.work_one()
+        node.answer_all()
+    assert world.started == [(task_id, world.wall_ms) for task_id in tasks]
+    world.check_end()
+
+
 def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeypatch):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
