@@ -181,7 +181,14 @@ class Node:
                 self._check_handlers,
             )
         self.delays = DelayEffects(
-            self.log, self._disk, self.coordinator, self.clock, self.crash, self.notes, self._feed
+            self.log,
+            self._disk,
+            self.coordinator,
+            self.clock,
+            self.crash,
+            self.notes,
+            self._feed,
+            self._spawn,
         )
         pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
         self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers))

@@ -44,11 +44,16 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     """How many writes to the store are under way for the pieces at each offset."""
     load_to: int | None = None
     """During a load: the lowest offset that the load may miss, because it was written at the same time."""
+    ahead_at: int = 0
+    """The offset of a row that a load has found, and that the reads of the log had not reached (value_loads.py)."""
     is_ready: bool = False  # its value has a free place, and it waits for its turn to ask
     is_asking: bool = False
     is_leaving: bool = False  # it is forgotten when the store has all its tasks
+    needs_sweep: bool = False  # it leaves although it is not blocked, so no freed place will open it again
     is_swept: bool = False
-    has_searched: bool = False  # whether a load has looked for the tasks that hold the value's places
+    searched: tuple[
+        int, ...
+    ] = ()  # the offsets at which a load has looked for tasks that hold the value's places
 
     @property
     def head(self) -> InLine | None:

@@ -54,6 +54,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     """Whether ``shelves`` has all shelves that have rows."""
     wanted: dict[int, ValueLine] = {}
     is_loading: bool = False
+    ahead: dict[int, ValueLine] = {}
+    """The lines whose next load waits until the log was read up to their ``ahead_at``."""
+    read_to: int = 0  # at the last look at these lines
 
 
 @define(eq=False, slots=False)
@@ -137,7 +140,7 @@ class ValueLines:
         return taken
 
     def wake(self, line: ValueLine) -> None:
-        line.is_leaving = False
+        line.is_leaving = line.needs_sweep = False
         self._changed[line] = None
 
     def touch(self, line: ValueLine) -> None:
@@ -234,6 +237,9 @@ class ValueLines:
         """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
         head = line.head
         if head is not None and not self.free(head):
+            if self._has_holder(line, head):
+                self._cut(line, 1)  # so that a load finds that task, and it is sorted again
+                line.searched = ()
             if self.holders_behind(line):
                 owned.wanted[line.number] = line
                 return True
@@ -242,6 +248,7 @@ class ValueLines:
         if line.entries:
             turns = self.turns_of(line.entries[0])
             if self._is_crowded(owned, line, turns):
+                line.needs_sweep = True
                 return False
             if head is not None:
                 line.is_ready = True
@@ -250,13 +257,23 @@ class ValueLines:
             owned.wanted[line.number] = line
         return True
 
+    def _has_holder(self, line: ValueLine, head: InLine) -> bool:
+        """Whether a former owner of the partition has given a place to a task that stands in the line here."""
+        return self._may_store and any(
+            entry.piece.holds(place.id)
+            for place in self._ledger.values.holders(head.key)
+            if place.offset > head.piece.offset
+            for entry in line.entries
+        )
+
     def holders_behind(self, line: ValueLine) -> tuple[int, ...]:
         """Returns the offsets of tasks that block the line, and may stand further back in it. That happens if a
         retry or a delayed task has joined the line in front of them."""
-        if line.has_searched or line.known_to == ALL or (head := line.head) is None:
+        if line.known_to == ALL or (head := line.head) is None:
             return ()
         places = (each for each in self._ledger.values.holders(head.key) if each.partition == line.partition)
-        return tuple([place.offset for place in places if place.offset >= line.known_to])
+        offsets = tuple([place.offset for place in places if place.offset >= line.known_to])
+        return offsets if offsets and not set(offsets).issubset(line.searched) else ()
 
     def _is_crowded(self, owned: OwnedLines, line: ValueLine, turns: Turns) -> bool:
         """Whether too many lines wait for their turn. Those from a sweep go first, because they have waited."""
@@ -267,17 +284,12 @@ class ValueLines:
             and self._may_store
             and self.is_busy(*turns[:2])
         ):
-            shelf = self._shelf(owned, line.number)
-            shelf.heavy.add(turns[1])
-            shelf.is_due = True
+            self._shelf(owned, line.number).heavy.add(turns[1])
             return True
         if waiting < settings.ready_max or not self._may_store:
             return False
-        shelf = self._shelf(owned, line.number)
-        shelf.crowded.add(turns[1])
-        is_crowded = not line.is_swept or waiting >= settings.ready_max + 2 * settings.sweep_rows
-        shelf.is_due |= is_crowded
-        return is_crowded
+        self._shelf(owned, line.number).crowded.add(turns[1])
+        return not line.is_swept or waiting >= settings.ready_max + 2 * settings.sweep_rows
 
     def is_busy(self, partition: int, handler: str) -> bool:
         """Whether tasks wait for their turn or for a worker. If none does, even a large one must come in."""
@@ -347,8 +359,11 @@ class ValueLines:
         if not (line.writing or line.is_ready or line.is_asking) and line.load_to is None:
             del owned.lines[line.number]
             owned.wanted.pop(line.number, None)
+            owned.ahead.pop(line.number, None)
             if line.known_to != ALL:
-                self._shelf(owned, line.number).note(line.number)
+                shelf = self._shelf(owned, line.number)
+                shelf.note(line.number)
+                shelf.is_due |= line.needs_sweep  # only now: a sweep during the write could miss the line
 
     def _shelf(self, owned: OwnedLines, number: int, is_new: bool = True) -> ValueShelf:
         """``is_new``: False if the store has rows of it that another node has written."""
@@ -372,13 +387,15 @@ class ValueLines:
             is_heavy = bool(lines) and any(self._lacks_bytes(each.piece) for each in lines[0].entries[:1])
             while lines and lines[0].active_ms < self.now_ms - (1 if is_heavy else READY_IDLE) * idle_ms:
                 line = lines.popleft()
-                line.is_ready = False
-                shelf = self._shelf(self.owned[line.partition], line.number)
-                shelf.is_due = True
+                line.is_ready, line.needs_sweep = False, True
                 self._leave(self.owned[line.partition], line)
             if not lines:
                 del self.ready[turns]
         for owned in self.owned.values():
+            if self._bodies.free <= 0:  # nothing is loaded now, and these lines may be what takes the room
+                for line in [line for line in owned.wanted.values() if line.entries]:
+                    line.needs_sweep = True
+                    self._leave(owned, line)
             for line in [line for line in owned.lines.values() if line.active_ms < self.now_ms - idle_ms]:
                 if (
                     not (line.is_ready or line.is_asking or line.number in owned.wanted)
@@ -409,6 +426,7 @@ class ValueLines:
                 self._is_used = True
                 line = self._line(owned, row.line)
                 line.missed(row.offset)
+                line.searched = ()
                 self.wake(line)
 
     def written(self, piece: TaskSlice, number: int) -> None:

@@ -2,7 +2,8 @@
 
 A load ends before a row that is *ahead* of the tasks that this node has read from the log. The partition's former
 owner may have stored the tail of a line, and lost its head with its memory. That head is only in the log, and the
-tail must not overtake it.
+tail must not overtake it. A row beyond the end of the log is not ahead, because no read will reach it. Such rows
+are left when Kafka's topic is made anew.
 
 A load also ends before a row whose encryption key is missing. That row holds back only its own line.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import groupby, islice
 
-from attrs import define, field
+from attrs import define
 
 from oncekeeper.log.delay_port import Delayed, shelf_of
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
@@ -29,16 +30,6 @@ CROWDED_SWEEP_MS = 1_000
 handlers."""
 
 
-@define(eq=False)
-class _Ahead:
-    """The lines of one partition whose next rows are ahead."""
-
-    epoch: int
-    log_end: int = ALL
-    lines: dict[int, ValueLine] = field(factory=dict)
-    read_to: int = 0  # at the last look at these lines
-
-
 @define(eq=False, slots=False)
 class ValueLoads:
     _settings: ValueSettings
@@ -46,12 +37,11 @@ class ValueLoads:
     _lines: ValueLines
 
     _crowded_sweep_ms = 0
-    _ahead: dict[int, _Ahead] = field(factory=dict, init=False)
 
     def loads(self, may_load: bool) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for owned in self._lines.owned.values() if may_load else ():
-            if (ahead := self._ahead.get(owned.partition)) is not None and ahead.lines:
+            if owned.ahead:
                 self._want_reached(owned)
             if owned.is_loading or not (owned.wanted or owned.shelves):
                 continue
@@ -61,38 +51,27 @@ class ValueLoads:
             if wanted or sweep:
                 owned.is_loading = True
                 wanted.sort(key=lambda each: each.number)
-                yield LoadLines(owned.partition, owned.epoch, tuple(wanted), self._settings.sweep_rows, sweep)
-
-    def _ahead_of(self, owned: OwnedLines) -> _Ahead:
-        ahead = self._ahead.get(owned.partition)
-        if ahead is None or ahead.epoch != owned.epoch:
-            ahead = self._ahead[owned.partition] = _Ahead(owned.epoch)
-        return ahead
-
-    def _read_to(self, owned: OwnedLines) -> int:
-        """Returns the offset beyond which rows are ahead. No read reaches rows that are beyond the end of the log,
-        as after Kafka's topic was made anew."""
-        read_to = self._partitions.read_to(owned.partition)
-        return ALL if read_to >= self._ahead_of(owned).log_end else read_to
+                rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
+                yield LoadLines(owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to)
 
     def _want_reached(self, owned: OwnedLines) -> None:
-        ahead, read_to = self._ahead_of(owned), self._read_to(owned)
-        if read_to != ahead.read_to:
-            ahead.read_to = read_to
-            for line in [line for line in ahead.lines.values() if line.known_to <= read_to]:
-                del ahead.lines[line.number]
-                if self._lines.has(line) and not line.is_leaving:
+        read_to = self._partitions.read_to(owned.partition)
+        if read_to != owned.read_to:
+            owned.read_to = read_to
+            for line in [line for line in owned.ahead.values() if line.ahead_at <= read_to]:
+                del owned.ahead[line.number]
+                if not line.is_leaving:
                     owned.wanted[line.number] = line
 
     def _wanted(self, owned: OwnedLines, line: ValueLine) -> LineWanted | None:
         del owned.wanted[line.number]
-        if self._read_to(owned) < line.known_to < ALL:
-            self._ahead_of(owned).lines[line.number] = line
+        if line.known_to == line.ahead_at > self._partitions.read_to(owned.partition):
+            owned.ahead[line.number] = line
             return None
         holders = self._lines.holders_behind(line)
         if line.known_to == ALL or not line.begin_load():
             return None  # it is examined again when the write or the load is done
-        line.has_searched |= bool(holders)
+        line.searched = holders or line.searched
         if line.known_to == UNKNOWN:
             return LineWanted(
                 line.number, 0, min(FIRST_LOAD_TASKS, self._lines.kept_tasks(line)), (), line.is_swept
@@ -102,7 +81,7 @@ class ValueLoads:
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
         if self._partitions.is_paused(owned.partition):
             return None
-        if len(self._ahead_of(owned).lines) >= self._settings.sweep_rows:
+        if len(owned.ahead) >= self._settings.sweep_rows:
             return None  # further lines would probably only wait in memory, too
         for first, shelf in owned.shelves.items():
             if not shelf.wants_sweep(self._lines.now_ms):
@@ -129,11 +108,13 @@ class ValueLoads:
         if owned is None or owned.epoch != load.epoch or self._lines.store is None:
             return []
         owned.is_loading = False
-        self._ahead_of(owned).log_end = event.log_end
-        read_to = self._read_to(owned)
+        ahead = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
         ends = {wanted.number: end for wanted, end in zip(load.lines, event.ends, strict=True)}
-        for row in (*event.locked, *(row for row, _ in event.found if row.offset > read_to)):
+        for row in event.locked:
             ends[row.line] = min(ends[row.line], row.offset)
+        for row, _ in event.found:
+            if row.offset in ahead and row.offset < ends[row.line]:
+                ends[row.line] = owned.lines[row.line].ahead_at = row.offset
         for number, end in ends.items():
             line = owned.lines[number]
             line.loaded(end)
@@ -141,7 +122,7 @@ class ValueLoads:
         for row in event.locked:
             if (line := owned.lines[row.line]).head is None:
                 self._lines.put_off(line)  # the tasks that were fetched wake it again
-        reached = (each for each in event.found if each[0].offset <= read_to)
+        reached = (each for each in event.found if each[0].offset not in ahead)
         found = self._lines.store.take_in_hand(reached, load.epoch)
         if load.sweep is not None:
             self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self._lines.store)

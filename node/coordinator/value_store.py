@@ -40,6 +40,7 @@ class LoadLines(msgspec.Struct, frozen=True):
     lines: tuple[LineWanted, ...]  # ascending by number
     rows_max: int
     sweep: tuple[int, int] | None = None  # the first number, and the last one
+    read_to: int = ALL  # how far the node has read the partition
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -52,7 +53,11 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
     of its line."""
     log_end: int = ALL
-    """Where the partition ended at some time after this node got it, if the store may have rows beyond that."""
+    """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
+
+    @property
+    def needs_log_end(self) -> bool:
+        return any(row.offset > self.load.read_to for row, _ in self.found)
 
 
 def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from typing import cast
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, cast
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -90,14 +90,12 @@ class DelayEffects:
     _crash: CrashPoint
     _notes: dict[str, str]
     _feed: Callable[[m.Event], None]
+    _spawn: Callable[[Coroutine[Any, Any, None]], None]
 
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
     _asked_epoch = 0
     _current_epoch = 0  # the index has what the former owners of partitions up to this epoch have stored
-    _ends: dict[int, int] = field(factory=dict, init=False)
-    """Where Kafka's partitions ended, at a time when this node had got those up to ``_ends_epoch``."""
-    _ends_epoch = 0
     _catching_up: asyncio.Lock = field(factory=asyncio.Lock, init=False)
     _writing: set[int] = field(factory=set, init=False)
 
@@ -114,9 +112,8 @@ class DelayEffects:
 
     def may_lag(self, effect: m.LoadDue | m.LoadLines) -> bool:
         """Whether the read may miss rows that the partition's former owner has stored, because they are not in our
-        index yet. Then an ordered task could overtake them. A load of lines also needs the end of its partition."""
-        known = self._ends_epoch if isinstance(effect, m.LoadLines) else self._current_epoch
-        if self._log.group is None or effect.epoch <= known:
+        index yet. Then an ordered task could overtake them."""
+        if self._log.group is None or effect.epoch <= self._current_epoch:
             return False
         self._asked_epoch = max(self._asked_epoch, effect.epoch)
         return isinstance(effect, m.LoadLines) or is_look(effect)
@@ -129,9 +126,6 @@ class DelayEffects:
                     CATCH_UP_S
                 )  # if it fails, reads fail until the index is current
                 self._current_epoch = epoch
-            if isinstance(effect, m.LoadLines) and effect.epoch > self._ends_epoch:
-                epoch = self._current_epoch
-                self._ends, self._ends_epoch = await self._patient.run(lambda log: log.ends()), epoch
         self.look(effect)
 
     def look(self, effect: m.StoreRead) -> None:
@@ -144,8 +138,7 @@ class DelayEffects:
     def _answer(self, log: object, effect: m.StoreRead | m.Defer | m.MoveDelayed | m.EnqueueDue) -> m.Event:
         store = store_of(log)
         if isinstance(effect, m.LoadLines):
-            loaded = load_open_lines(store, effect, self._locked)
-            return replace(loaded, log_end=self._ends.get(effect.partition, ALL))
+            return load_open_lines(store, effect, self._locked)
         if isinstance(effect, _DUE):
             store = cast(DelayStore, OpenRows(store, self._locked))
         return answer_of_store(store, effect)
@@ -170,7 +163,15 @@ class DelayEffects:
             self._notes.pop("delayed keys", None)
             self._locked_ms = 0.0
         self._crash.reached("after_fetch", isinstance(effect, m.FetchDue))
-        self._feed(event)
+        if isinstance(event, m.LinesLoaded) and self._log.group is not None and event.needs_log_end:
+            self._spawn(self._feed_with_log_end(event))
+        else:
+            self._feed(event)
+
+    async def _feed_with_log_end(self, event: m.LinesLoaded) -> None:
+        """An end from before the load would not do: a former owner may still read and store newer tasks."""
+        ends = await self._patient.run(lambda log: log.ends())
+        self._feed(replace(event, log_end=ends.get(event.load.partition, ALL)))
 
     async def write(self, effect: m.Defer | m.MoveDelayed | m.EnqueueDue) -> None:
         """Writes to the store until it succeeds. All these writes may be repeated."""

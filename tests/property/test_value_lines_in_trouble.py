@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
-from oncekeeper.dedup.ids import Ids, keyed_id
+from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.log.delay_port import Deferral, has_no_time, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.value_store import load_lines
-from oncekeeper.node.effects.delay_effects import load_open_lines
-from oncekeeper.raft.ledger.commands import AllocateIds, PutQueue
+from oncekeeper.node.coordinator.delays import answer_of_store
+from oncekeeper.node.coordinator.value_store import ALL, LineWanted, load_lines
+from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
+from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, PutQueue
 from tests.property.test_value_lines import ORDERED, TIGHT, SlowStoreNode, ValueWorld, never_fails
 from tests.support.coordinated import PARTITIONS, handler
 
@@ -185,6 +189,24 @@ def test_stored_tasks_beyond_the_end_of_a_topic_that_was_made_anew_run(monkeypat
     assert world.effects == {task_id: 1}
 
 
+@pytest.mark.parametrize(("read_to", "log_end"), [(0, 3), (2, ALL)])
+def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_read(read_to, log_end):
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.nodes["n1"].kill()
+    *_, task_id = world.put("app.book", [7] * 3)
+    store_in_line(world, task_id)
+    (row,) = world.log.delays.find(task_id)
+
+    async def run(work):
+        return work(world.log)
+
+    log = SimpleNamespace(group=object(), ask=lambda work, answer, _: answer(work(world.log)))
+    crash, fed = SimpleNamespace(reached=lambda *_: None), []
+    effects = DelayEffects(log, SimpleNamespace(run=run), None, None, crash, {}, fed.append, asyncio.run)
+    effects.look(m.LoadLines(row.partition, 1, (LineWanted(row.line, 0, 16),), 16, None, read_to))
+    assert [([each for each, _ in event.found], event.log_end) for event in fed] == [([row], log_end)]
+
+
 @pytest.mark.parametrize("locked_at", [0, 2])
 def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatch, locked_at):
     never_fails(monkeypatch)
@@ -216,3 +238,51 @@ def test_a_stored_task_whose_key_is_missing_holds_back_only_its_value(monkeypatc
     world.work(TIGHT.sweep_ms // 100 + 10)
     assert world.starts_of(0) == ids + later
     world.check_end()
+
+
+def test_a_line_for_which_there_was_no_room_is_opened_again_however_slowly_it_is_stored(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(ready_max=1))
+    world.work(1)
+    node, perform, writes = world.nodes["n1"], SlowStoreNode.perform, []
+    with monkeypatch.context() as slowly:
+        slowly.setattr(
+            SlowStoreNode,
+            "perform",
+            lambda node, each: writes.append(each) if isinstance(each, m.Defer) else perform(node, each),
+        )
+        ids = world.put("app.book", list(range(12)))
+        world.work(3)
+    (write,) = writes
+    node.feed(answer_of_store(world.log.delays, write))
+    world.work(5)
+    assert sorted(world.effects) == ids
+
+
+def test_large_tasks_that_wait_for_a_load_do_not_keep_the_room_that_the_load_needs(monkeypatch):
+    never_fails(monkeypatch)
+    settings = m.ValueSettings(idle_ms=300)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings, bodies_bytes_max=20_000)
+    world.nodes["n1"].kill()
+    (answer,) = world.propose((AllocateIds(8),))
+    ids = Ids(((answer.start, 8),))
+    bodies = (b'{"account":7,"text":"%b"}' % (b"x" * 4_000),) * 8
+    world.log.append_to([(0, TaskBatch(handler="app.book", ids=ids, bodies=bodies, per=ORDERED.text))])
+    world.start("n1")  # it reads the tasks before it knows that the store is empty
+    world.work(30)
+    assert [task_id for task_id, _ in world.started] == list(ids)
+
+
+def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_middle(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.propose((PutQueue("default", True),))
+    first, second, third, fourth = world.put("app.book", [7] * 4)
+    world.work(1)
+    (found,) = world.log.find(third)
+    key = world.ledger.values.places[first].key
+    admit = Admit(ids_of([third]), "app.book", ORDERED, key, found.partition, (found.offset,), ())
+    world.propose((Cancel(ids_of([first, second]), "a person"), admit))
+    world.propose((PutQueue("default", False),))
+    world.work(5)
+    assert world.starts_of(7) == [third, fourth]
