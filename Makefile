@@ -118,6 +118,8 @@ nightly: $(STAMP) get-haproxy get-kafka get-oldest-kafka get-postgres ## three h
 	$(BIN)/oncekeeper simulate --long-lives --seeds 500 --quiet
 	$(BIN)/oncekeeper simulate --workers 3 --seeds 1000 --quiet
 	$(BIN)/oncekeeper simulate --workers 1000 --seeds 6 --jobs 1
+	$(BIN)/oncekeeper simulate --values --seeds 300 --quiet
+	$(BIN)/oncekeeper simulate --fault "a line is half stored" --seeds 100 --quiet
 	$(BIN)/oncekeeper simulate --limits --seeds 300 --quiet
 	$(BIN)/oncekeeper simulate --limits --long-lives --fault "a queue stays paused" --seeds 50 --quiet
 	$(BIN)/coverage run --data-file=$(NIGHTLY)/coverage --branch --include='dedup/*,node/*,raft/*,worker/*' \

@@ -38,7 +38,7 @@ from oncekeeper.chaos.simulation.machines.workers import (
     SimulatedSupervisor,
     SimulatedWorkerProcess,
 )
-from oncekeeper.chaos.simulation.world import LONG_PAUSE, RunOptions
+from oncekeeper.chaos.simulation.world import LINE_IS_CUT, LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
 from oncekeeper.node.coordinator import value_shelf
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, ValueSettings
@@ -160,6 +160,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         bounds["values"] = _value_settings(draw)
         if options.long_lives:  # as in reality, a line leaves memory long before the ledger forgets a cancel
             bounds["values"] = msgspec.structs.replace(bounds["values"], idle_ms=5)
+        if options.fault == LINE_IS_CUT:
+            bounds["values"] = msgspec.structs.replace(bounds["values"], tasks_max=1_000, line_tasks=2)
         places.append((value_table, "UNCLAIMED_MAX", draw.choice((2, value_table.UNCLAIMED_MAX))))
         places.append((value_shelf, "BITS", draw.choice((2, 1024))))
     places.append(

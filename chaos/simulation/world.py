@@ -52,6 +52,7 @@ LATE_MS = (500, 1500, 30_000)
 
 
 LATE_SNAPSHOT = "late snapshot"
+LINE_IS_CUT = "a line is half stored"
 LONG_PAUSE = "a queue stays paused"
 """The name of a fault: the pause is longer than the ledger remembers tasks, and partitions change their owners
 during it."""
@@ -118,7 +119,7 @@ class RunOptions:
 
     def has_values(self, seed: int) -> bool:
         """Whether the run has the client in chaos/simulation/users/customers.py."""
-        return self.values or (seed % 19 >= 16 and not self.long_lives)
+        return self.values or self.fault == LINE_IS_CUT or (seed % 19 >= 16 and not self.long_lives)
 
     def upgrades(self, seed: int) -> bool:
         """Whether the nodes start with an older release, and get the new one during the run.
@@ -202,6 +203,8 @@ class World:
         """The latest time at which the last fault is healed."""
         self.log_fails = 0.0
         """The share of writes to the task log that fail."""
+        self.read_s_max = 0.05 if options.values and seed % 3 == 2 else 0.0
+        """If above 0, a read of the task log takes up to this time."""
         self.history_full = False
         self.walls_jumped = False
         self.walls_wrong = 0
@@ -238,7 +241,7 @@ class World:
         elif seed % 2 == 0 and not self.upgrades and not options.long_lives:  # older releases know no limits
             self.handlers = with_limits(seed)
         if options.has_values(seed):
-            self.handlers = with_values(self.handlers, seed)
+            self.handlers = with_values(self.handlers, seed, options.fault == LINE_IS_CUT)
         self.limits = ExpectedLimits(self.judge, self.handlers)
         self.values = ExpectedValues(self.judge, self.limits, self.latest_ms, self._slowest_ms)
         self.run_owner: Callable[[Work, TaskId, Callable[[], None] | None], None] | None = None

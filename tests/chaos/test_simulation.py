@@ -66,6 +66,7 @@ FIRST = {
     "ruled-has-started": 2,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,
+    "stored-tail-goes-first": 0,
     "sweeper-drops-first": 3,
     "testimony-twice": 13,
     "writer-knows-too-much": 7,

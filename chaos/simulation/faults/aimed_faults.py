@@ -13,7 +13,7 @@ from collections.abc import Callable
 from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
 from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.chaos.simulation.machines.process import Process
-from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
+from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LINE_IS_CUT, LONG_PAUSE
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.raft.ledger.commands import AllocateIds, Rejected
@@ -40,6 +40,8 @@ class AimedFaults(Strikes):
             "crowd": (0, self._crowd),
             # Never chosen at random either: the nodes must start with a limit of their own for it.
             LATE_SNAPSHOT: (0, self._late_snapshot),
+            # Nor this one: it needs tasks with rules for their values.
+            LINE_IS_CUT: (0, self._line_is_cut),
         }
 
     def needs_s(self, name: str) -> float:
@@ -55,6 +57,7 @@ class AimedFaults(Strikes):
             "cluster restored": 2.0,
             "crowd": CROWD_STALL_S + 0.5,
             LATE_SNAPSHOT: 3.0,
+            LINE_IS_CUT: 4.0,
             "all disks fail": 2.5,
             LONG_PAUSE: 8.5,
             "old leader is back": 2.5,
@@ -90,6 +93,26 @@ class AimedFaults(Strikes):
             world.network.on_snapshot = None
 
         world.scheduler.after(0.4 * (until - world.scheduler.now), world.driver, start)
+        return heal
+
+    def _line_is_cut(self, until: float) -> Healer:
+        """A node stops when it has stored the tail of a value's line. It ends its running task, and the next one is
+        then only in the log. Reads of the log are slow, so the next owner finds the tail first."""
+        world, read_s_max = self.world, self.world.read_s_max
+        world.read_s_max = 0.6
+
+        def stop(process: Process) -> None:
+            if process.alive and process.node is not None:
+                process.loop.enter(process.node.stop)
+
+        unwatch = world.watch(
+            "line stored", lambda process: world.scheduler.after(0, world.driver, stop, process)
+        )
+
+        def heal() -> None:
+            unwatch()
+            world.read_s_max = read_s_max
+
         return heal
 
     # --- what an election depends on ----------------------------------------------------------------------------

@@ -8,25 +8,36 @@ from typing import Any, TypeVar
 
 from oncekeeper.chaos.simulation.machines.loop import Killed
 from oncekeeper.chaos.simulation.world import NodeIncarnation, World
-from oncekeeper.log.delay_port import DelayStore
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import DelayStore, waits_for_value
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.effects.log_access import NearLog
+from oncekeeper.node.ports import OnRead, ReadSpan
 
 T = TypeVar("T")
 
 
 class NodeLog(NearLog):
-    """The task log as one node uses it. Reads happen at once, and writes in a thread. Writes may fail, or have an
-    unknown outcome."""
+    """The task log as one node uses it. Reads usually happen at once, and writes in a thread. Writes may fail, or
+    have an unknown outcome."""
 
     def __init__(self, world: World, process: NodeIncarnation) -> None:
         self.reader: TaskLog = world.log_of(process.name)
+        self._world = world
         self._process = process
         self._writer = _Writer(world, process)
 
     group = None  # the ledger assigns the partitions
     delay_index = None  # not needed, because all nodes see each write at once
     trouble = ""
+
+    def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:
+        """The store of delayed tasks may answer before a slow read, as it does with Kafka or PostgreSQL."""
+        if not self._world.read_s_max:
+            super().read(wanted, answer, failed)
+            return
+        delay_s = self._world.read_s_max * self._world.random.random()
+        self._process.loop.call_later(delay_s, super().read, wanted, answer, failed)
 
     async def look(self, work: Callable[[Any], T]) -> T:
         return await self.run(work)
@@ -108,6 +119,8 @@ class _DelayWriter:
 
     def defer(self, tasks: Any) -> None:
         self._writer.write("defer", self._store.defer, tasks)
+        if any(waits_for_value(each.due_ms) for each in tasks):
+            self._writer.world.happened("line stored", self._writer.process)
 
     def move(self, places: Any, due_ms: int, was_ms: int | None = None) -> Any:
         self._writer.world.happened("moved")

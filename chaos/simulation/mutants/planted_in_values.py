@@ -4,6 +4,7 @@ coordinator."""
 from __future__ import annotations
 
 from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit
+from oncekeeper.chaos.simulation.world import LINE_IS_CUT
 from oncekeeper.node.coordinator.admissions import Admitting
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.flow_walk import FlowWalk
@@ -11,6 +12,7 @@ from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.lanes import Lanes
 from oncekeeper.node.coordinator.value_line import ValueLine
 from oncekeeper.node.coordinator.value_lines import ValueLines
+from oncekeeper.node.coordinator.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
 from oncekeeper.raft.ledger import value_table, values
 from oncekeeper.raft.ledger.recent_starts import RecentStarts
@@ -78,6 +80,12 @@ _IN_COORDINATOR = (
         "stored-tail-forgotten",
         "a line goes on with new tasks, although some before them have gone to the store",
         edit(ValueLine, "missed", "min(self.known_to, offset)", "self.known_to"),
+    ),
+    Plant(
+        "stored-tail-goes-first",
+        "a new owner runs the stored tail of a line before it has read the head from the log",
+        edit(ValueLoads, "loaded", "event.log_end)", "0)"),
+        {"fault": LINE_IS_CUT},
     ),
     Plant(
         "recovery-forgets-the-order",

@@ -1,0 +1,32 @@
+"""The rules for values with slow steps, moving partitions and late writes (tests/support/value_storm.py)."""
+
+from __future__ import annotations
+
+import pytest
+
+from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from tests.support.value_storm import Storm
+
+
+def run_storms(seeds):
+    for seed in seeds:
+        print("seed", seed)
+        Storm(seed).run()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
+    Storm(seed).run()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(0, 2_000, 100))
+def test_the_same_holds_in_many_storms(first):
+    run_storms(range(first, first + 100))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["stored-tail-goes-first", "stored-line-overtaken", "stored-tail-forgotten"])
+def test_a_storm_finds_the_planted_bug(name):
+    with BY_NAME[name].put_in(), pytest.raises(AssertionError, match=r"overtaken|wait in vain"):
+        run_storms(range(300))
