@@ -79,7 +79,7 @@ class Intake:
         self._suspects.handlers = self._lanes.handlers
         for piece in waiting:
             self.back(piece)
-        self._sort_now(self._lines.take_all())
+        self.sort_now(self._lines.take_all())
 
     def reached(self, event: m.WorkerReached) -> None:
         if self._state.fleet.know(event.lease, event.worker) and self._settings.served:
@@ -128,7 +128,7 @@ class Intake:
 
     # --- sorting ------------------------------------------------------------------------------------------------
 
-    def _sort_now(self, pieces: Iterable[TaskSlice]) -> None:
+    def sort_now(self, pieces: Iterable[TaskSlice]) -> None:
         """Unlike ``back``, this lets no other task overtake the pieces."""
         for piece in pieces:
             piece.enter(SliceState.SORTING)
@@ -245,7 +245,7 @@ class Intake:
     def placed(self, pieces: list[TaskSlice], rule: ValueRule) -> None:
         """The ledger has just given these tasks of one partition and handler places for their values."""
         if rule.merges or any(map(self.may_have_run, pieces)):
-            self._sort_now(pieces)  # a debounced task must wait, and may have been replaced already
+            self.sort_now(pieces)  # a debounced task must wait, and may have been replaced already
             return
         for piece in join_placed(pieces, self.may_join):
             self._line_up_free(piece)

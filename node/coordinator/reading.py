@@ -137,6 +137,7 @@ class Reading:
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         if self._lines:
             self._lines.look()
+            self._intake.sort_now(self._lines.placed.take())
             self._state.effects.extend(self._state.line_loads.loads(is_open and room > 0))
             room -= self._lines.overflow
         if self._state.delays is not None:

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.value_store import ALL
@@ -85,6 +86,19 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
             whole += 1
         del self.entries[:whole]
         return taken
+
+    def take_out(self, task_id: TaskId) -> TaskSlice | None:
+        """Takes out this task, wherever it stands in memory."""
+        for number, entry in enumerate(self.entries):
+            if entry.piece.holds(task_id):
+                at, count = list(entry.piece.ids).index(task_id), entry.piece.count
+                del self.entries[number]
+                self.tasks -= count
+                for first, rest in ((0, at), (at + 1, count - at - 1)):
+                    if rest:
+                        self.add(entry.part(first, rest))
+                return entry.piece.part(at, 1)
+        return None
 
     def cut(self, kept: int) -> Iterator[TaskSlice]:
         """Takes out the tasks that go to the store: all but the first ``kept``, and those behind stored ones."""

@@ -30,7 +30,7 @@ from oncekeeper.node.coordinator.body_room import BodyRoom
 from oncekeeper.node.coordinator.delays import Delays
 from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, is_keyed, line_name
+from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_keyed, line_name
 from oncekeeper.node.coordinator.value_line import UNKNOWN, InLine, ValueLine
 from oncekeeper.node.coordinator.value_shelf import ValueShelf
 from oncekeeper.node.coordinator.value_store import ALL
@@ -57,6 +57,9 @@ class OwnedLines(msgspec.Struct, eq=False):
     ahead: dict[int, ValueLine] = {}
     """The lines whose next load waits until the log was read up to their ``ahead_at``."""
     read_to: int = 0  # at the last look at these lines
+    holders: set[int] = set()
+    """The offsets of tasks that have waited long with a place, and may be in the store."""
+    unsought: list[int] = []  # those for which no load has looked yet
 
 
 @define(eq=False, slots=False)
@@ -77,6 +80,8 @@ class ValueLines:
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While a proposal is made: how many places of each value its settlements give up."""
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
+    placed: Left[TaskSlice] = field(factory=Left, init=False)
+    """Tasks that were taken out of their lines, because they have a place. Sort them right after ``look``."""
     _changed: dict[ValueLine, None] = field(factory=dict, init=False)
     _is_used = False
     _idle_look_ms = 0
@@ -237,9 +242,8 @@ class ValueLines:
         """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
         head = line.head
         if head is not None and not self.free(head):
-            if self._has_holder(line, head):
-                self._cut(line, 1)  # so that a load finds that task, and it is sorted again
-                line.searched = ()
+            for place in self._ledger.values.holders(head.key):
+                self._give_back(line, place)
             if self.holders_behind(line):
                 owned.wanted[line.number] = line
                 return True
@@ -257,14 +261,32 @@ class ValueLines:
             owned.wanted[line.number] = line
         return True
 
-    def _has_holder(self, line: ValueLine, head: InLine) -> bool:
-        """Whether a former owner of the partition has given a place to a task that stands in the line here."""
-        return self._may_store and any(
-            entry.piece.holds(place.id)
-            for place in self._ledger.values.holders(head.key)
-            if place.offset > head.piece.offset
-            for entry in line.entries
-        )
+    def _give_back(self, line: ValueLine, place: ValuePlace) -> None:
+        """Takes the task with this place out of the line, if it is there. A former owner has asked for it then."""
+        may_be_there = line.entries and place.offset >= line.entries[0].piece.offset
+        if may_be_there and (piece := line.take_out(place.id)) is not None:
+            self.tasks -= 1
+            self.placed.append(piece)
+            self.touch(line)
+
+    def _seek_holders(self) -> None:
+        """Looks for tasks that have long had a place and no claim, while lines wait for their turn. If a former
+        owner has asked for them, they may stand in any line, and only their claims make room for further places."""
+        values, since_ms = self._ledger.values, self._ledger.now_ms - self._settings.idle_ms
+        waiting = {turns[:2] for turns in self.ready if values.unclaimed[turns[:2]]}
+        offsets: dict[int, set[int]] = {number: set() for number in self.owned}
+        for place in values.places.values() if waiting else ():
+            if (
+                not place.was_claimed
+                and place.since_ms < since_ms
+                and (place.partition, place.handler) in waiting
+            ):
+                offsets[place.partition].add(place.offset)
+                if (line := self.owned[place.partition].lines.get(when_admitted(place.key))) is not None:
+                    self._give_back(line, place)
+        for number, owned in self.owned.items():
+            owned.unsought = sorted(offsets[number] - owned.holders.difference(owned.unsought))
+            owned.holders = offsets[number]
 
     def holders_behind(self, line: ValueLine) -> tuple[int, ...]:
         """Returns the offsets of tasks that block the line, and may stand further back in it. That happens if a
@@ -358,6 +380,7 @@ class ValueLines:
     def _forget_if_done(self, owned: OwnedLines, line: ValueLine) -> None:
         if not (line.writing or line.is_ready or line.is_asking) and line.load_to is None:
             del owned.lines[line.number]
+            self._changed.pop(line, None)
             owned.wanted.pop(line.number, None)
             owned.ahead.pop(line.number, None)
             if line.known_to != ALL:
@@ -376,6 +399,7 @@ class ValueLines:
     def look(self) -> None:
         self.examine()
         if self.now_ms >= self._idle_look_ms and self._may_store:
+            self._seek_holders()
             self._leave_idle()
 
     def _leave_idle(self) -> None:
@@ -427,6 +451,7 @@ class ValueLines:
                 line = self._line(owned, row.line)
                 line.missed(row.offset)
                 line.searched = ()
+                owned.holders.clear()
                 self.wake(line)
 
     def written(self, piece: TaskSlice, number: int) -> None:

@@ -48,11 +48,15 @@ class ValueLoads:
             lines = list(islice(owned.wanted.values(), 2 * self._settings.sweep_rows))
             wanted = [each for line in lines if (each := self._wanted(owned, line)) is not None]
             sweep = None if owned.wanted else self._sweep(owned)
-            if wanted or sweep:
+            holders = tuple(owned.unsought[: self._settings.sweep_rows])
+            del owned.unsought[: len(holders)]
+            if wanted or sweep or holders:
                 owned.is_loading = True
                 wanted.sort(key=lambda each: each.number)
                 rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
-                yield LoadLines(owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to)
+                yield LoadLines(
+                    owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to, holders
+                )
 
     def _want_reached(self, owned: OwnedLines) -> None:
         read_to = self._partitions.read_to(owned.partition)
@@ -110,7 +114,8 @@ class ValueLoads:
         owned.is_loading = False
         ahead = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
         ends = {wanted.number: end for wanted, end in zip(load.lines, event.ends, strict=True)}
-        for row in event.locked:
+        locked = [row for row in event.locked if row.line in ends]  # the others were wanted as holders
+        for row in locked:
             ends[row.line] = min(ends[row.line], row.offset)
         for row, _ in event.found:
             if row.offset in ahead and row.offset < ends[row.line]:
@@ -119,11 +124,12 @@ class ValueLoads:
             line = owned.lines[number]
             line.loaded(end)
             self._lines.touch(line)
-        for row in event.locked:
+        for row in locked:
             if (line := owned.lines[row.line]).head is None:
                 self._lines.put_off(line)  # the tasks that were fetched wake it again
         reached = (each for each in event.found if each[0].offset not in ahead)
-        found = self._lines.store.take_in_hand(reached, load.epoch)
+        found = self._lines.store.take_in_hand((*reached, *event.holders), load.epoch)
+        owned.unsought += event.unfetched
         if load.sweep is not None:
             self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self._lines.store)
         return found

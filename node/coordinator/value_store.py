@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.log.delay_port import Delayed, DelayReads, LogPosition, fetch_page
+from oncekeeper.log.delay_port import Delayed, DelayReads, LogPosition, fetch_page, waits_for_value
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.node.coordinator.due_queue import OFFSET_MAX, part_of
 
@@ -41,6 +41,8 @@ class LoadLines(msgspec.Struct, frozen=True):
     rows_max: int
     sweep: tuple[int, int] | None = None  # the first number, and the last one
     read_to: int = ALL  # how far the node has read the partition
+    holders: tuple[int, ...] = ()
+    """The offsets of further tasks that have a place. They are wanted from whatever line they stand in."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -54,6 +56,8 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     of its line."""
     log_end: int = ALL
     """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
+    holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+    unfetched: tuple[int, ...] = ()  # the offsets of holders for which the answer had no room
 
     @property
     def needs_log_end(self) -> bool:
@@ -75,7 +79,13 @@ def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
     swept = (
         _rows(store, load.partition, (load.sweep[0], 0), load.sweep[1], load.rows_max) if load.sweep else ()
     )
-    return LinesLoaded(load, tuple(found), tuple(ends.values()), tuple(swept))
+    rows = [row for at in load.holders for row in store.standing(LogPosition(load.partition, at))]
+    rows = [row for row in rows if waits_for_value(row.due_ms)]
+    holders, count = fetch_page(store, rows) if rows else ([], 0)
+    unfetched = tuple(map(_offset_of, rows[count:]))
+    return LinesLoaded(
+        load, tuple(found), tuple(ends.values()), tuple(swept), holders=tuple(holders), unfetched=unfetched
+    )
 
 
 def _rows(store: DelayReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[Delayed]:

@@ -286,3 +286,27 @@ def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_mid
     world.propose((PutQueue("default", False),))
     world.work(5)
     assert world.starts_of(7) == [third, fourth]
+
+
+@pytest.mark.parametrize("are_stored", [True, False])
+def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, are_stored):
+    """The former owner has given places to the last two lines, and has not claimed their tasks."""
+    never_fails(monkeypatch)
+    settings = m.ValueSettings(placed_max=2, ready_max=1 if are_stored else 100, sweep_rows=1, idle_ms=300)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
+    world.nodes["n1"].kill()
+    world.put("app.book", list(range(100)))
+    tasks = [found for task_id in world.value_of for found in world.log.find(task_id) if found.partition == 0]
+    keys = {value_keys(ORDERED, "app.book", each.batch.bodies)[0]: each for each in tasks}
+    if are_stored:
+        for task_id in world.value_of:
+            store_in_line(world, task_id)
+        world.log.commit(world.log.ends())
+    node = world.start("n1")
+    while node.late and not are_stored:  # it puts the tasks into lines before its replica has the places
+        node.store_step()
+    asked = {task_id for each in node.asked for command in each.commands for task_id in command.ids}
+    for key in [key for key in sorted(keys, key=when_admitted) if asked.isdisjoint(keys[key].batch.ids)][-2:]:
+        world.propose((Admit(keys[key].batch.ids, "app.book", ORDERED, key, 0, (keys[key].offset,), ()),))
+    world.work(70)
+    assert len(world.effects) == 100

@@ -44,7 +44,7 @@ WRITES = m.Defer | m.MoveDelayed | m.EnqueueDue
 READS = m.LoadLines | m.LoadDue | m.FetchDue | m.LookUp
 STEPS = ["Read", "LoadLines", "LoadDue", "FetchDue", "LookUp", "Defer", "MoveDelayed", "Confirm"]
 STEPS += ["propose", "apply", "work", "commit", "assign", "index"]
-MISHAPS = ["kill", "move", "pause", "cancel", "remedy", "deploy", "copy"]
+MISHAPS = ["kill", "stop", "pause", "cancel", "remedy", "deploy", "copy"]
 FAR_SWEEP_MS = 600_000
 STALL_MS_MAX = delays.RELOAD_MS + 5_000
 """After the faults, some task must end in this time. A late write of a former owner is found after RELOAD_MS."""
@@ -64,7 +64,7 @@ class StormNode(FakeNode):
         self.late = []  # steps that are under way: (kind, function)
         self.writing = []  # those that may still happen after the node's death
         self.tickets = {}  # by the index of the ledger's entry
-        self.owners, self.is_committing = None, False
+        self.owners, self.is_committing, self.is_stopping = None, False, False
         self.current_epoch = 0
 
     def join(self):
@@ -81,7 +81,9 @@ class StormNode(FakeNode):
             self.owners, committed = self.world.owners, self.world.log.committed()
             self.world.story.append((self.name, "assign", self.owners, committed))
             ours = [number for number, name in enumerate(self.owners) if name == self.name]
-            self.feed(m.Assigned({number: committed.get(number, 0) for number in ours}, self.queues))
+            served = {at: self.world.served.get(name, frozenset()) for at, name in enumerate(self.owners)}
+            positions = {number: committed.get(number, 0) for number in ours}
+            self.feed(m.Assigned(positions, self.queues, served if self.world.served else {}))
 
     def steps(self):
         """Yields what may happen next: (kind, function)."""
@@ -247,18 +249,22 @@ class Storm(World):
         self.names = ["n1", "n2", "n3"][: draw.choice((1, 2, 2, 2, 3))]
         self.indexes = {name: self.new_log() for name in self.names if self.is_kafka}
         self.changes = {name: deque() for name in self.indexes}
+        if not self.is_kafka and len(self.names) > 1 and draw.random() < 0.25:
+            self.served["n1"] = frozenset({"other"})  # it forwards the tasks that get a place
         self.read_max = draw.choice((1, 4, 10_000))
         self.fails = draw.choice((0, 0.1, 0.3))
         self.far_retry_ms = draw.choice((60, delays.RETRY_HAND_ON_MS))
         self.keyed, self.delayed = draw.choice((0, 0, 0.3, 1)), draw.choice((0, 0, 0.2))
-        self.partitions, self.accounts = draw.choice((1, 1, PARTITIONS)), draw.choice((1, 3, 12))
+        self.partitions, self.accounts = draw.choice((1, 1, PARTITIONS)), draw.choice((1, 3, 12, 60))
         self.mishaps = [each for each in MISHAPS if draw.random() < 0.5] + ["move"]
-        self.often_slow = draw.choice((["Read"], ["assign", "apply"], ["assign", "Defer", "commit"], STEPS))
+        self.often_slow = draw.choice(
+            (["Read"], ["assign", "apply"], ["assign", "Defer", "commit"], ["work", "propose"], STEPS)
+        )
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}
         self.open, self.cancelled = {}, set()
-        self.owners = [draw.choice(self.names) for _ in range(PARTITIONS)]
+        self.move()
         for name in self.names:
             self.start(name)
         while self.ledger.version < NEWEST:
@@ -301,6 +307,7 @@ class Storm(World):
             bodies=tuple(b'{"account":%d,"text":"%b"}' % (each, b"x" * self.padding) for each in accounts),
             per=self.handlers[name].per,
             submitted_ms=self.wall_ms,
+            priority=draw.choice((None, None, None, 0, 9)),
             due_ms=self.wall_ms + draw.choice((300, 2_500)) if draw.random() < self.delayed else 0,
         )
         for at, task_id in enumerate(ids):
@@ -330,7 +337,11 @@ class Storm(World):
         elif mishap == "kill":
             self.start(node.name)
         elif mishap == "move":
-            self.owners = [draw.choice(self.names) for _ in range(PARTITIONS)]
+            self.move()
+        elif mishap == "stop":  # it ends its running tasks, and asks for no further ones
+            node.feed(m.Drain())
+            node.is_stopping = True
+            self.move()
         elif mishap == "pause":
             self.propose((c.PutQueue("default", draw.random() < 0.4),))
         elif mishap == "cancel":
@@ -343,6 +354,9 @@ class Storm(World):
             node.feed(m.HandlersKnown({**self.handlers, added: handler(added)}, self.slots))
         elif mishap == "copy":  # a program has lost the answer to its submit
             self.append(self.tasks[task_id])
+
+    def move(self):
+        self.owners = [*(self.random.choice(self.names) for _ in range(PARTITIONS - 1)), self.names[-1]]
 
     def remedy(self):
         """Retries or closes the dead letters that hold back their values."""
@@ -382,11 +396,15 @@ class Storm(World):
                     self.pass_time(draw.choice((10, 100, 400)))
                 elif chance < 0.12:
                     draw.choice(list(self.nodes.values())).commit()
-                elif chance < 0.15 and (dead := [name for name in self.names if not self.nodes[name].alive]):
-                    self.start(draw.choice(dead))
+                elif chance < 0.15 and self.down():
+                    self.start(draw.choice(self.down()))
+
+    def down(self):
+        return [name for name, node in self.nodes.items() if node.is_stopping or not node.alive]
 
     def start(self, name):
-        if name in self.nodes and not self.nodes[name].alive:
+        if name in self.nodes:
+            self.nodes[name].kill()
             self.nodes[name].asked.clear()
         self.story.append(("start", name))
         return super().start(name)
@@ -402,7 +420,7 @@ class Storm(World):
         self.story.append(("calm",))
         self.fails = 0
         self.propose((c.PutQueue("default", False),))
-        for name in [name for name in self.names if not self.nodes[name].alive]:
+        for name in self.down():
             self.start(name)
         moved_ms = self.now_ms
         while True:
