@@ -23,6 +23,7 @@ from itertools import groupby
 import msgspec
 from attrs import define, field
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import Delayed, shelf_of, waits_for_value, when_admitted
 from oncekeeper.message.value_keys import value_keys
@@ -60,6 +61,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     holders: set[int] = set()
     """The offsets of tasks that have waited long with a place, and may be in the store."""
     unsought: list[int] = []  # those for which no load has looked yet
+    copies: dict[TaskId, None] = {}
+    """The tasks with a place for which a load must look by id."""
 
 
 @define(eq=False, slots=False)
@@ -243,7 +246,8 @@ class ValueLines:
         head = line.head
         if head is not None and not self.free(head):
             for place in self._ledger.values.holders(head.key):
-                self._give_back(line, place)
+                if place.offset >= head.piece.offset:
+                    self._give_back(line, place)
             if self.holders_behind(line):
                 owned.wanted[line.number] = line
                 return True
@@ -262,9 +266,8 @@ class ValueLines:
         return True
 
     def _give_back(self, line: ValueLine, place: ValuePlace) -> None:
-        """Takes the task with this place out of the line, if it is there. A former owner has asked for it then."""
-        may_be_there = line.entries and place.offset >= line.entries[0].piece.offset
-        if may_be_there and (piece := line.take_out(place.id)) is not None:
+        """Takes the task with this place out of the line, if a former owner's request has left it there."""
+        if (piece := line.take_out(place.id)) is not None:
             self.tasks -= 1
             self.placed.append(piece)
             self.touch(line)
@@ -364,7 +367,18 @@ class ValueLines:
             if self.store.until_admitted(piece, line.number + may_have_run):
                 line.writing[piece.offset] = line.writing.get(piece.offset, 0) + 1
 
+    def _seek_copies(self, owned: OwnedLines, line: ValueLine, head: InLine) -> None:
+        """Looks by id for the tasks that have long blocked the line, and do not run. A task that was cancelled and
+        retried is in the log twice. Its first copy may get the place and then be deleted, while the second one
+        stands further back in the line."""
+        for place in self._ledger.values.holders(head.key):
+            if not place.is_running and place.since_ms < self._ledger.now_ms - self._settings.idle_ms:
+                self._give_back(line, place)
+                owned.copies[place.id] = None
+
     def _leave(self, owned: OwnedLines, line: ValueLine) -> None:
+        if (head := line.head) is not None and not self.free(head):
+            self._seek_copies(owned, line, head)
         self._cut(line, 0)
         line.is_leaving = True
         owned.wanted.pop(line.number, None)

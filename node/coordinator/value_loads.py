@@ -25,6 +25,7 @@ from oncekeeper.node.coordinator.value_shelf import ValueShelf
 from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted, LoadLines
 
 FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
+COPIES_MAX = 16  # ids of one load; the event loop may have to decode a batch for each
 CROWDED_SWEEP_MS = 1_000
 """A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
 handlers."""
@@ -50,12 +51,15 @@ class ValueLoads:
             sweep = None if owned.wanted else self._sweep(owned)
             holders = tuple(owned.unsought[: self._settings.sweep_rows])
             del owned.unsought[: len(holders)]
-            if wanted or sweep or holders:
+            copies = tuple(islice(owned.copies, COPIES_MAX))
+            for task_id in copies:
+                del owned.copies[task_id]
+            if wanted or sweep or holders or copies:
                 owned.is_loading = True
                 wanted.sort(key=lambda each: each.number)
                 rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
                 yield LoadLines(
-                    owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to, holders
+                    owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to, holders, copies
                 )
 
     def _want_reached(self, owned: OwnedLines) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import Delayed, DelayReads, LogPosition, fetch_page, waits_for_value
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.node.coordinator.due_queue import OFFSET_MAX, part_of
@@ -43,6 +44,7 @@ class LoadLines(msgspec.Struct, frozen=True):
     read_to: int = ALL  # how far the node has read the partition
     holders: tuple[int, ...] = ()
     """The offsets of further tasks that have a place. They are wanted from whatever line they stand in."""
+    copies: tuple[TaskId, ...] = ()  # the same by id
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -80,7 +82,8 @@ def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
         _rows(store, load.partition, (load.sweep[0], 0), load.sweep[1], load.rows_max) if load.sweep else ()
     )
     rows = [row for at in load.holders for row in store.standing(LogPosition(load.partition, at))]
-    rows = [row for row in rows if waits_for_value(row.due_ms)]
+    rows += (row for task_id in load.copies for row in store.find(task_id) if row.partition == load.partition)
+    rows = sorted({row for row in rows if waits_for_value(row.due_ms)}, key=_offset_of)
     holders, count = fetch_page(store, rows) if rows else ([], 0)
     unfetched = tuple(map(_offset_of, rows[count:]))
     return LinesLoaded(

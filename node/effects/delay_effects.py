@@ -13,6 +13,7 @@ from typing import Any, cast
 from attrs import define, field
 from msgspec.structs import replace
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_up_to, store_of
@@ -64,6 +65,13 @@ class OpenRows:
             self._tell(error)
             if self._has_lines:
                 self.locked[rows[0].line] = rows[0]
+            return []
+
+    def find(self, task_id: TaskId) -> list[Delayed]:
+        try:
+            return self._store.find(task_id)
+        except KeyMissing as error:
+            self._tell(error)
             return []
 
     def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:

@@ -310,3 +310,23 @@ def test_a_new_owner_finds_the_tasks_that_take_all_room_for_places(monkeypatch, 
         world.propose((Admit(keys[key].batch.ids, "app.book", ORDERED, key, 0, (keys[key].offset,), ()),))
     world.work(70)
     assert len(world.effects) == 100
+
+
+def test_a_line_goes_on_if_only_a_later_copy_is_left_of_the_task_with_the_place(monkeypatch):
+    never_fails(monkeypatch)
+    settings = m.ValueSettings(line_tasks=1, idle_ms=300)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
+    world.nodes["n1"].kill()
+    ids = world.put("app.book", [7] * 4)
+    (first,) = world.log.find(ids[0])
+    world.log.append([first.batch])
+    (key,) = value_keys(ORDERED, "app.book", first.batch.bodies)
+    for found in (found for task_id in ids for found in world.log.find(task_id) if found != first):
+        world.log.delays.defer(
+            [Deferral(found.partition, found.offset, when_admitted(key), "run", found.batch)]
+        )
+    world.log.commit(world.log.ends())
+    world.propose((Admit(first.batch.ids, "app.book", ORDERED, key, first.partition, (first.offset,), ()),))
+    world.start("n1")
+    world.work(15)
+    assert world.starts_of(7) == ids

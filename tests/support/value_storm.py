@@ -263,7 +263,7 @@ class Storm(World):
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}
-        self.open, self.cancelled = {}, set()
+        self.open, self.cancelled, self.rejoined = {}, set(), set()
         self.move()
         for name in self.names:
             self.start(name)
@@ -326,7 +326,7 @@ class Storm(World):
 
     def strike(self, mishap):
         draw = self.random
-        node, task_id = draw.choice(list(self.nodes.values())), draw.choice(list(self.tasks))
+        node, task_id = draw.choice(list(self.nodes.values())), draw.choice(list(self.tasks)[-15:])
         self.story.append((mishap, node.name, task_id))
         if mishap == "kill" and node.alive:
             if node.works and draw.random() < 0.5:
@@ -347,6 +347,9 @@ class Storm(World):
         elif mishap == "cancel":
             self.cancelled.add(task_id)
             self.propose((c.Cancel(ids_of([task_id]), "a person"),))
+            if self.state(task_id) == "cancelled" and not self.rule(task_id).merges and draw.random() < 0.5:
+                self.rejoined.add(task_id)
+                self.revive(task_id)
         elif mishap == "remedy":
             self.remedy()
         elif mishap == "deploy":
@@ -364,9 +367,12 @@ class Storm(World):
             if self.random.random() < 0.5:
                 self.propose((c.Close(ids_of([task_id])),))
             else:
-                self.propose((c.Revive(ids_of([task_id])),))
-                self.open[task_id] = None
-                self.append(self.tasks[task_id])
+                self.revive(task_id)
+
+    def revive(self, task_id):
+        self.propose((c.Revive(ids_of([task_id])),))
+        self.open[task_id] = None
+        self.append(self.tasks[task_id])
 
     def step(self, speeds):
         """Lets one thing happen. Returns False if nothing can."""
@@ -444,7 +450,10 @@ class Storm(World):
     def check_order(self, task_id):
         """A task with a delay joins its line later, so it may start after tasks that were submitted later."""
         rule, line = self.rule(task_id), self.line_of[task_id]
+        if task_id in self.rejoined:  # a person has cancelled and retried it: either copy may run
+            return
         starts = [each for each, _ in self.started[:-1] if self.line_of[each] == line]
+        starts = [each for each in starts if each not in self.rejoined]
         if rule.keeps_order and task_id in starts:
             assert starts[-1] == task_id, f"{starts[-1]} has started between two attempts of {task_id}"
         if rule.keeps_order and not self.tasks[task_id].due_ms:
