@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.value_store import ALL
 
 UNKNOWN: Final = -1
+_offset_of = attrgetter("piece.offset")
 
 
 class InLine(msgspec.Struct, eq=False, gc=False):
@@ -40,6 +42,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     active_ms: int
     """When it was opened, or a task got a place."""
     entries: list[InLine] = []
+    """Sorted by their first offsets."""
     tasks: int = 0
     writing: dict[int, int] = {}
     """How many writes to the store are under way for the pieces at each offset."""
@@ -52,9 +55,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     is_leaving: bool = False  # it is forgotten when the store has all its tasks
     needs_sweep: bool = False  # it leaves although it is not blocked, so no freed place will open it again
     is_swept: bool = False
-    searched: tuple[
-        int, ...
-    ] = ()  # the offsets at which a load has looked for tasks that hold the value's places
+    searched: tuple[int, ...] = ()
+    """The offsets at which a load has looked for tasks that hold the value's places."""
 
     @property
     def head(self) -> InLine | None:
@@ -66,13 +68,14 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         if not self.entries or entry.piece.offset >= self.entries[-1].piece.offset:
             self.entries.append(entry)
         else:
-            insort(self.entries, entry, key=lambda each: each.piece.offset)
+            insort(self.entries, entry, key=_offset_of)
         self.tasks += entry.piece.count
 
     def take(self, count: int) -> list[InLine]:
         """Takes out up to ``count`` tasks from the head on, as long as they have its handler and value."""
-        first, taken, whole = self.entries[0], [], 0
-        for entry in self.entries:
+        entries, taken, whole = self.entries, [], 0
+        first = entries[0]
+        for entry in entries:
             piece = entry.piece
             some = min(count, piece.count, self.known_to - piece.offset)
             if some <= 0 or entry.key != first.key or piece.batch.handler != first.piece.batch.handler:
@@ -84,7 +87,11 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
                 entry.piece = piece.part(some, piece.count - some)
                 break
             whole += 1
-        del self.entries[:whole]
+        del entries[:whole]
+        # A new owner may have the same tasks from the log and from the store. The rest of one copy must then stand
+        # behind the other copy, or a task that is put back would not find its place.
+        if len(entries) > 1 and entries[0].piece.offset > entries[1].piece.offset:
+            insort(entries, entries.pop(0), key=_offset_of)
         return taken
 
     def take_out(self, task_id: TaskId) -> TaskSlice | None:

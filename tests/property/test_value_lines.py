@@ -10,7 +10,9 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.delays import answer_of_store
 from oncekeeper.raft.ledger.commands import (
@@ -303,6 +305,29 @@ def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeyp
     refused = node.asked.popleft()
     assert [type(command) for command in refused.commands] == [Admit, Claim]
     node.feed(m.Answers(refused.ticket, (Answered((Span(1, Outcome.LIMITED),)), Rejected("not now"))))
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_a_refused_task_is_not_overtaken_if_its_row_came_from_the_log_and_from_the_store(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    former = world.nodes["n1"]
+    former.kill()
+    ids = world.put("app.book", [7, 7])
+    ((partition, (stored,)),) = [
+        (at, items) for at in world.log.ends() if (items := world.log.read(at, 0, 10, 1 << 20))
+    ]
+    number = when_admitted(value_keys(ORDERED, "app.book", stored.batch.bodies)[0])
+    world.log.delays.defer([Deferral(partition, stored.base, number, RUN, stored.batch)])
+    node = world.start("n1")
+    while not node.asked:
+        node.store_step()
+
+    refused = node.asked.popleft()
+    assert type(refused.commands[0]) is Admit
+    node.feed(m.Answers(refused.ticket, (Rejected("not now"),) * len(refused.commands)))
+
     world.check_end()
     assert world.starts_of(7) == ids
 

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.memory import MemoryLog
@@ -63,7 +64,7 @@ class StormNode(FakeNode):
         """The writes to the store that the index lacks, each with the partitions of which the node is told."""
         self.late = []  # steps that are under way: (kind, function)
         self.writing = []  # those that may still happen after the node's death
-        self.tickets = {}  # by the index of the ledger's entry
+        self.tickets = {}  # the answers, by the index of the ledger's entry
         self.owners, self.is_committing, self.is_stopping = None, False, False
         self.current_epoch = 0
 
@@ -75,6 +76,10 @@ class StormNode(FakeNode):
         if isinstance(event, m.SessionBegan):
             self.apply_all()
         super().feed(event)
+        for owned in self.coordinator._state.lines.owned.values():
+            for line in owned.lines.values():
+                offsets = [entry.piece.offset for entry in line.entries]
+                assert offsets == sorted(offsets), "a task could be overtaken"
 
     def assign(self):
         if self.alive and self.session:
@@ -107,9 +112,24 @@ class StormNode(FakeNode):
     # --- the ledger -------------------------------------------------------------------------------------------
 
     def answer_one(self):
-        asked = self.asked.popleft()
-        self.tickets[len(self.world.entries) + 1] = asked.ticket
-        self.world.propose(asked.commands)
+        """As in node/effects/performer.py, a node that is unsure of its log proposes no claims and no requests for
+        places, or gives back what it was granted."""
+        asked, world = self.asked.popleft(), self.world
+        doubt = world.random.choice(("before", "after")) if world.random.random() < world.unsure else ""
+        refused = {"": (), "before": (c.Claim, c.Admit), "after": (c.Claim,)}[doubt]
+        commands = tuple(each for each in asked.commands if doubt != "before" or type(each) not in refused)
+        answers = dict(zip(map(id, commands), world.propose(commands), strict=True))
+        for claim in (each for each in commands if type(each) in refused):
+            spans = getattr(answers[id(claim)], "spans", ())
+            for ids, _, span in cut(claim.ids, [(each.count, each) for each in spans]):
+                if span.outcome is c.Outcome.GRANTED:
+                    world.propose(
+                        (c.Settle(claim.session, (c.Settlement(span.fence, ids, c.Result.RELEASED),)),)
+                    )
+        told = (
+            c.Rejected("not now") if type(each) in refused else answers[id(each)] for each in asked.commands
+        )
+        self.tickets[len(world.entries)] = m.Answers(asked.ticket, tuple(told))
 
     def apply_some(self):
         """As in a real node, the coordinator learns of entries only after the replica has applied several."""
@@ -123,7 +143,7 @@ class StormNode(FakeNode):
                 elif isinstance(event, c.ValuesFreed) and self.coordinator.waits_for(event.keys):
                     news.append(m.PlacesFreed(event.keys))
             if self.applied in self.tickets:
-                news.append(m.Answers(self.tickets.pop(self.applied), effects.answers))
+                news.append(self.tickets.pop(self.applied))
         for event in news or [m.Tick()]:
             self.feed(event)
 
@@ -260,6 +280,7 @@ class Storm(World):
         self.often_slow = draw.choice(
             (["Read"], ["assign", "apply"], ["assign", "Defer", "commit"], ["work", "propose"], STEPS)
         )
+        self.unsure = draw.choice((0, 0.05, 0.3))
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}
@@ -424,7 +445,7 @@ class Storm(World):
     def calm_down(self):
         """No more faults. Runs until all tasks have ended."""
         self.story.append(("calm",))
-        self.fails = 0
+        self.fails = self.unsure = 0
         self.propose((c.PutQueue("default", False),))
         for name in self.down():
             self.start(name)
