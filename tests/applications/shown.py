@@ -78,11 +78,13 @@ def _of_searches(cluster: Cluster, tasks: Sequence[Audited], random: Random) -> 
             rows += page["tasks"]
         return rows
 
+    audited = {each.id for each in tasks}
     kinds = list({(each.state, each.shown_as, each.id[0] == "k"): each for each in tasks}.values())
     for task in random.sample(kinds, min(len(kinds), TEXT_SEARCHES)):
         state, names = task.shown_as or task.state, {"handler": task.handler}
         rows = found(text=task.handler.removeprefix("drawn."), state=state, **names)
-        ids = sorted(row["id"] for row in rows)
+        # A text search finds merged tasks, too, with the state of their lead. The audit has only cancelled ones.
+        ids = sorted(row["id"] for row in rows if row["id"] in audited or not cluster.is_merged(row["id"]))
         alike = (
             each for each in tasks if each.handler == task.handler and state in (each.state, each.shown_as)
         )
