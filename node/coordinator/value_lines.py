@@ -119,14 +119,28 @@ class ValueLines:
         owned, places = self.owned[piece.partition], self._ledger.values.places
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         placed, at = [], 0
+        is_ahead = rule.keeps_order and self._is_ahead(piece)
         for (key, place), same in groupby(zip(keys, map(places.get, piece.ids), strict=True)):
             count = len(list(same))
-            if place is None:
-                self.add(self._line(owned, when_admitted(key)), InLine(piece.part(at, count), key, rule))
+            part = piece.part(at, count)
+            if place is not None:
+                placed.append((part, place))
+            elif is_ahead:
+                line = self._line(owned, when_admitted(key))
+                line.missed(part.offset)
+                self._to_store(line, part)
+                self.wake(line)
             else:
-                placed.append((piece.part(at, count), place))
+                self.add(self._line(owned, when_admitted(key)), InLine(part, key, rule))
             at += count
         return placed
+
+    def _is_ahead(self, piece: TaskSlice) -> bool:
+        """Whether the tasks have waited in the store for something else than their value, and earlier tasks of the
+        log were not read yet. They join the stored part of their line, whose loads wait for these reads."""
+        if piece.row is None or waits_for_value(piece.row.due_ms) or not self._may_store:
+            return False
+        return piece.offset > self._partitions.read_to(piece.partition)
 
     def _line(self, owned: OwnedLines, number: int) -> ValueLine:
         line = owned.lines.get(number)
@@ -363,9 +377,13 @@ class ValueLines:
             return
         for piece in reversed(list(line.cut(kept))):
             self.tasks -= piece.count
-            may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
-            if self.store.until_admitted(piece, line.number + may_have_run):
-                line.writing[piece.offset] = line.writing.get(piece.offset, 0) + 1
+            self._to_store(line, piece)
+
+    def _to_store(self, line: ValueLine, piece: TaskSlice) -> None:
+        assert self.store is not None
+        may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
+        if self.store.until_admitted(piece, line.number + may_have_run):
+            line.writing[piece.offset] = line.writing.get(piece.offset, 0) + 1
 
     def _seek_copies(self, owned: OwnedLines, line: ValueLine, head: InLine) -> None:
         """Looks by id for the tasks that have long blocked the line, and do not run. A task that was cancelled and

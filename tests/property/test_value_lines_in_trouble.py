@@ -10,7 +10,7 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.encryption.keyring import KeyMissing
-from oncekeeper.log.delay_port import Deferral, has_no_time, when_admitted
+from oncekeeper.log.delay_port import RUN, Deferral, has_no_time, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
@@ -174,6 +174,26 @@ def test_the_stored_tail_of_a_line_does_not_overtake_a_head_that_is_not_read_yet
     world.read()
     world.check_end()
     assert [world.starts_of(value) for value in range(12)] == [[*range(at, at + 6)] for at in range(1, 73, 6)]
+
+
+def test_a_delayed_task_that_is_due_does_not_overtake_an_earlier_one_that_is_not_read_yet(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world.nodes["n1"].kill()
+    due_ms = world.wall_ms + 5_000
+    ids = [*world.put("app.book", [7]), *world.put("app.book", [7], due_ms=due_ms)]
+    (late,) = [each for at in world.log.ends() for each in world.log.read(at, 1, 10, 1 << 20)]
+    world.log.delays.defer([Deferral(late.partition, late.base, due_ms, RUN, late.batch)])
+    world.pass_time(6_000)
+
+    with monkeypatch.context() as slowly:
+        slowly.setattr(world.log, "read", lambda *_: [])
+        world.start("n1")
+        world.work(30)
+    world.read()
+
+    world.check_end()
+    assert world.starts_of(7) == ids
 
 
 def test_stored_tasks_beyond_the_end_of_a_topic_that_was_made_anew_run(monkeypatch):

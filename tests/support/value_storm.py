@@ -480,7 +480,7 @@ class Storm(World):
         if rule.keeps_order and not self.tasks[task_id].due_ms:
             ids = list(self.tasks)
             later = set(ids[ids.index(task_id) + 1 :])
-            early = [each for each in starts if each in later and not self.tasks[each].due_ms]
+            early = [each for each in starts if each in later]
             assert not early, f"{early} have overtaken {task_id}"
 
     def check_exclusion(self):
