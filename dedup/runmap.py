@@ -27,6 +27,7 @@ V = TypeVar("V")
 W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
+"""From this many runs on, ``set`` and ``remove`` work on a section of the map."""
 
 
 class RunMap(Generic[V]):
@@ -125,7 +126,7 @@ class RunMap(Generic[V]):
         section._splice(0, 0, self._starts[low:high], self._ends[low:high], self._values[low:high])
         yield section
         self._splice(low, high, section._starts, section._ends, section._values)
-        self._range_ids += section._range_ids  # it began with 0
+        self._range_ids += section._range_ids  # a section counts only its changes
 
     def _read_runs(self, runs: Runs) -> list[tuple[int, V | None]]:
         spans: list[tuple[int, V | None]] = []

@@ -47,6 +47,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -251,7 +252,7 @@ class Recovery:
         for partition, offset in committed.items():
             await self._doubt_partition(partition, offset, lost)
         async for tasks in merges.dependents(committed, now_ms):
-            await self.log.run(lambda log, tasks=tasks: log.park(tasks))  # type: ignore[misc]
+            await self.log.run(partial(_park, tasks))
             await self._restore_page(tasks, tasks[0].reason)
         await self._doubt(self._among((begun for _, begun in passed), is_found=True))
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
@@ -567,3 +568,7 @@ def _split(items: Sequence[Item], rows: Sequence[Delayed], end: int) -> Iterator
             if isinstance(item, Fetched):
                 yield Fetched(item.partition, at, item.batch.part(at - item.base, bound - at)), waits
             at = bound
+
+
+def _park(tasks: Sequence[ParkedTask], log: TaskLog) -> None:
+    log.park(tasks)

@@ -123,7 +123,7 @@ class ValueTable:
         held = 0 if value is None else len(value.places)
         waiting = 0 if value is None else held - value.running
         free = UNCLAIMED_MAX - waiting
-        # This runs for each task on each replica, and ``min`` and ``max`` would take half of its time.
+        # This runs for each task on each replica, so it avoids the calls of ``min`` and ``max``.
         if rule.at_once and (left := rule.at_once - held + ending) < free:
             free = left
         if rule.starts:

@@ -26,7 +26,7 @@ def test_the_map_has_the_values_of_a_dict_in_the_fewest_runs(width: int) -> None
         assert runs.spans(ids) == in_spans(map(plain.get, ids))
         if value := random.randrange(4):
             runs.set(ids, [value])  # equal values need not be the same object
-            plain.update(dict.fromkeys(ids, [value]))  # noqa: RUF024 - nobody changes it
+            plain.update({each: [value] for each in ids})
         else:
             assert runs.remove(ids) == len([plain.pop(each) for each in set(ids) & plain.keys()])
 

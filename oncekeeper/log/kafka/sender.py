@@ -39,9 +39,7 @@ BUFFERED_MAX = 100_000
 BUFFERED_KB_MAX = 65_536
 BATCH_BYTES = 1_000_000  # librdkafka's default
 BATCH_RECORDS = 10_000  # librdkafka's default
-_BATCH_SPARE_BYTES = (
-    2048  # more than the headers of a request and its batch, which count as a part of the batch
-)
+_BATCH_SPARE_BYTES = 2048  # more than the headers of a request and its batch need
 _RECORD_SPARE_BYTES = 64  # more than a record needs beside its key and value
 _TURN_S = 0.2  # wait in short steps, because Ctrl-C is only noticed between them
 
