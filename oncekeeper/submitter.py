@@ -59,8 +59,9 @@ class Submitter(Generic[P, R]):
         self.handler = handler
 
     @property
-    def app(self) -> SubmittingApp:
+    def app(self) -> Any:
         """The application whose handler this is."""
+        # Users may call any method of ``App`` on it. That type cannot be named here, because app.py imports us.
         return self._app
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:

@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 from oncekeeper.app import App
 from oncekeeper.chaos.testing.coordinator_driver import Marks
@@ -111,7 +111,7 @@ class InMemoryCluster:
 
     def submit(self, task: Submitter[P, R], *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submits a task, which does not run yet. ``task`` may also be ``task.options(key=...)``."""
-        self.use(cast(App, task.app))
+        self.use(task.app)
         return task.submit(*args, **kwargs)
 
     def close(self) -> None:
@@ -299,7 +299,7 @@ class InMemoryCluster:
         The handler runs in the test's own process, so ``finally`` and ``with`` still run after a crash at a line.
         The fixture oncekeeper_crash_points kills real processes.
         """
-        self.use(cast(App, task.app))
+        self.use(task.app)
         self._crashes.plan(task.handler, at, node=node, times=times)
 
     # --- looking ----------------------------------------------------------------------------------------------
