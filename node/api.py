@@ -331,10 +331,10 @@ class NodeApi(LedgerAndLog, Protocol):
         """Returns what the outbox has at some moment after this call; None if the application has none."""
         ...
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         """Returns the position of the first body that does not fit the handler's types, and why; None if all fit.
 
-        Raises Unavailable when no worker can tell.
+        Only a worker of ``queue`` gets the bodies. Raises Unavailable when no worker can tell.
         """
         ...
 

@@ -248,9 +248,9 @@ class LocalNodeApi:
             self._node.replica.want_news()
         return (await self._node.requests.propose(commands, timeout_ms)).answers
 
-    async def _validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def _validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         try:
-            return await self._node.runners.validate(handler, bodies)
+            return await self._node.runners.validate(handler, queue, bodies)
         except WorkerStartError as error:  # for example, the lease has ended and all workers were killed
             raise Unavailable(str(error)) from error
 

@@ -18,7 +18,8 @@ SMALL_BYTES = 64 * 1024
 
 WrongBody = tuple[int, str] | None
 """The position of the first body that does not fit the handler's types, and why; None if all fit."""
-_Bodies = tuple[str, Sequence[bytes]]  # with the name of their handler
+_Kind = tuple[str, str]  # a handler and a queue
+_Bodies = tuple[_Kind, Sequence[bytes]]
 
 
 class SharedSubmits:
@@ -26,7 +27,7 @@ class SharedSubmits:
 
     def __init__(
         self,
-        validate: Callable[[str, Sequence[bytes]], Awaitable[WrongBody]],
+        validate: Callable[[str, str, Sequence[bytes]], Awaitable[WrongBody]],
         store: Callable[[list[Batches]], Awaitable[Sequence[Outcome]]],
     ) -> None:
         self._validate = validate
@@ -34,10 +35,10 @@ class SharedSubmits:
         self._validations: SharedCalls[_Bodies, WrongBody] = SharedCalls(self._validate_all)
         self._commits: SharedCalls[Batches, int | None] = SharedCalls(store)
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> WrongBody:
+    async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> WrongBody:
         if _is_small(bodies):
-            return await self._validations.ask((handler, bodies))
-        return await self._validate(handler, bodies)
+            return await self._validations.ask(((handler, queue), bodies))
+        return await self._validate(handler, queue, bodies)
 
     async def append(self, batches: Batches) -> int | None:
         """As ``NodeApi.append``."""
@@ -48,27 +49,27 @@ class SharedSubmits:
         return outcome
 
     async def _validate_all(self, requests: list[_Bodies]) -> list[WrongBody | Exception]:
-        by_handler: dict[str, list[Sequence[bytes]]] = {}
-        for handler, bodies in requests:
-            by_handler.setdefault(handler, []).append(bodies)
-        if len(by_handler) == 1:
-            return await self._validate_same(*by_handler.popitem())
-        found = await asyncio.gather(*(self._validate_same(*each) for each in by_handler.items()))
-        outcomes = dict(zip(by_handler, map(iter, found), strict=True))
-        return [next(outcomes[handler]) for handler, _ in requests]
+        by_kind: dict[_Kind, list[Sequence[bytes]]] = {}
+        for kind, bodies in requests:
+            by_kind.setdefault(kind, []).append(bodies)
+        if len(by_kind) == 1:
+            return await self._validate_same(*by_kind.popitem())
+        found = await asyncio.gather(*(self._validate_same(*each) for each in by_kind.items()))
+        outcomes = dict(zip(by_kind, map(iter, found), strict=True))
+        return [next(outcomes[kind]) for kind, _ in requests]
 
     async def _validate_same(
-        self, handler: str, requests: list[Sequence[bytes]]
+        self, kind: _Kind, requests: list[Sequence[bytes]]
     ) -> list[WrongBody | Exception]:
         outcome: WrongBody | Exception
         try:
-            outcome = await self._validate(handler, [body for bodies in requests for body in bodies])
+            outcome = await self._validate(*kind, [body for bodies in requests for body in bodies])
         except Exception as error:  # noqa: BLE001 - it goes to the request that has caused it
             outcome = error
         if outcome is None or len(requests) == 1:
             return [outcome] * len(requests)
         # A body is wrong, or even ends the worker that looks at it. Only its own request may fail.
-        alone = (self._validate(handler, bodies) for bodies in requests)
+        alone = (self._validate(*kind, bodies) for bodies in requests)
         return cast(list[WrongBody | Exception], await asyncio.gather(*alone, return_exceptions=True))
 
 

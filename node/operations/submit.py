@@ -180,12 +180,12 @@ def _check_handlers(node: NodeApi, messages: Sequence[Message], bulk: bool, is_n
 
 
 async def _check_bodies(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
-    by_handler: dict[str, list[int]] = {}
+    alike: dict[tuple[str, str], list[int]] = {}
     for at, message in enumerate(messages):
         if message.handler in node.handlers:
-            by_handler.setdefault(message.handler, []).append(at)
-    for handler, ats in by_handler.items():
-        wrong = await node.validate(handler, [messages[at].body for at in ats])
+            alike.setdefault((message.handler, message.queue), []).append(at)
+    for (handler, queue), ats in alike.items():
+        wrong = await node.validate(handler, queue, [messages[at].body for at in ats])
         if wrong is not None:
             raise wrong_field(ats[wrong[0]], bulk, "body", wrong[1])
 

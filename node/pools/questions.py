@@ -39,24 +39,29 @@ class Questions:
         self._number = 0  # of the last question; negative, so that it differs from the coordinator's numbers
         self._open: dict[int, Question] = {}
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def validate(
+        self, handler: str, bodies: Sequence[bytes], queue: str = ""
+    ) -> tuple[int, str] | None:
         """Returns the position of the first body that does not fit the handler's types, and why; None if all fit.
 
-        Raises WorkerStartError if no worker lives long enough to answer.
+        ``queue`` decides which remote workers may get them. Raises WorkerStartError if no worker lives long enough
+        to answer.
         """
         at = size = 0
         for end, body in enumerate(bodies):
             if size and size + len(body) > VALIDATED_BYTES_MAX:
-                if wrong := await self._validate(handler, bodies, at, end):
+                if wrong := await self._validate(handler, queue, bodies, at, end):
                     return wrong
                 at, size = end, 0
             size += len(body)
-        return await self._validate(handler, bodies, at, len(bodies))
+        return await self._validate(handler, queue, bodies, at, len(bodies))
 
     async def _validate(
-        self, handler: str, bodies: Sequence[bytes], at: int, end: int
+        self, handler: str, queue: str, bodies: Sequence[bytes], at: int, end: int
     ) -> tuple[int, str] | None:
-        work = Work(0, Mode.VALIDATE, handler, Ids(((1, end - at),)), 0, 0, 0, tuple(bodies[at:end]))
+        work = Work(
+            0, Mode.VALIDATE, handler, Ids(((1, end - at),)), 0, 0, 0, tuple(bodies[at:end]), queue=queue
+        )
         for _ in range(VALIDATE_TRIES):
             try:
                 async with asyncio.timeout(VALIDATE_S):

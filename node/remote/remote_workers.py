@@ -191,9 +191,8 @@ class RemoteWorkers:
         return [worker for worker in able if newest and worker.takes[handler] == newest.takes] or able
 
     def submit_anywhere(self, work: Work) -> None:
-        """Sends a check or a validation, which needs no claim, to some worker."""
-        info = self._catalog.handlers.get(work.handler)
-        able = self.able(work.handler, work.queue or (info.queue if info else ""))
+        """Sends a check or a validation, which needs no claim, to some worker of the tasks' queue."""
+        able = self.able(work.handler, work.queue)
         if not able or self._is_stopped:
             whole = [(0, len(work.bodies))]
             asyncio.get_running_loop().call_later(

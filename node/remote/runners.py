@@ -151,17 +151,16 @@ class Runners:
         else:
             self.remote.submit_anywhere(effect.work)
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         """As ``Questions.validate``. If only remote workers could tell, and none answers, all bodies count as fit:
         an autoscaler starts workers only when there are tasks."""
         if self._config.app and self._is_own(handler):
             return await self._pools.questions.validate(handler, bodies)
-        info = self.handlers.get(handler)
-        if info is None or not self.remote.able(handler, info.queue):
+        if not self.remote.able(handler, queue):
             return None
         try:
             async with asyncio.timeout(VALIDATE_S):
-                return await self.remote.questions.validate(handler, bodies)
+                return await self.remote.questions.validate(handler, bodies, queue)
         except (TimeoutError, WorkerStartError):
             return None
 

@@ -11,7 +11,6 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import KeyConflict
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.text.cutting import cut_bytes
 
 # As floats, two different amounts of money could compare as equal.
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -21,7 +20,9 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
     """Returns the tasks of ``batches`` whose keys were submitted before. ``find`` returns the task in the log with
     this id.
 
-    Raises KeyConflict if a task has another handler or other arguments than the first one with its key.
+    Raises KeyConflict if a task has another handler or other arguments than the first one with its key. Its
+    text does not quote those arguments: it goes to submitters that may not read them, and into logs and tables that
+    are not encrypted.
     """
     known: set[TaskId] = set()
     refused, standing = "", dict[str, bytes]()
@@ -38,9 +39,10 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
                 here[task_id] = asked
                 continue
             if asked != (handler, body) and (handler != batch.handler or not _are_equal(body, asked[1])):
+                other = "other arguments" if handler == batch.handler else f"the handler {handler}"
                 refused = refused or (
                     f"key {batch.keys[at]!r}: nothing was stored, because task {id_text(task_id)} has this key and "
-                    f"asks for something else: {handler} {cut_bytes(body, 200)}"
+                    f"asks for something else: it has {other}"
                 )
                 if handler == batch.handler:
                     standing[batch.keys[at]] = body

@@ -356,9 +356,7 @@ def test_a_key_that_is_used_for_something_else_is_refused_and_stores_nothing(
     keyed = charge.options(key="order-1")
     assert [keyed.submit(1, cents=7).was_new for _ in range(2)] == [True, False]
     assert charge.submit(1).was_new
-    with pytest.raises(
-        KeyConflict, match=r"key 'order-1': nothing was stored, .* \{\"order_id\":1,\"cents\":7\}"
-    ):
+    with pytest.raises(KeyConflict, match=r"key 'order-1': nothing was stored, .* it has other arguments$"):
         keyed.submit(1, cents=8)
     with pytest.raises(KeyConflict, match="order-1"):
         charge.submit_many([(2,), (3,)], keys=["order-2", "order-1"])

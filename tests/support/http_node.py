@@ -184,7 +184,7 @@ class FakeNode:
         if not self.quorum:
             raise Unavailable("no leader is known")
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+    async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
         return self.wrong_body
 
     async def check(self, work: Work) -> Part:

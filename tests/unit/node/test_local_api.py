@@ -20,14 +20,14 @@ from oncekeeper.raft.ledger.commands import AllocateIds, Command, PutAccess
 
 
 def test_a_body_that_no_worker_can_look_at_is_a_node_that_is_not_available() -> None:
-    async def validate(handler: str, bodies: object) -> None:
+    async def validate(handler: str, queue: str, bodies: object) -> None:
         raise WorkerStartError("no worker could validate: the node's lease ran out")
 
     node = MagicMock()
     node.runners.validate = validate
     api = LocalNodeApi(node)
     with pytest.raises(Unavailable, match="lease ran out"):
-        asyncio.run(api.validate("shop.charge", [b"{}"]))
+        asyncio.run(api.validate("shop.charge", "default", [b"{}"]))
 
 
 @pytest.mark.parametrize(("command", "ends"), [(PutAccess("ann"), True), (AllocateIds(10), False)])

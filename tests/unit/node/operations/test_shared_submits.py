@@ -25,15 +25,15 @@ class Parts:
 
     def __init__(self) -> None:
         self.log = MemoryLog(3)
-        self.questions: list[tuple[str, int]] = []
+        self.questions: list[tuple[str, str, int]] = []
         self.commits: list[int] = []
         self.error: Exception | None = None
         self.syncs = asyncio.Event()
         self.syncs.set()
         self.shared = SharedSubmits(self.validate, self.store)
 
-    async def validate(self, handler: str, bodies: Sequence[bytes]) -> WrongBody:
-        self.questions.append((handler, len(bodies)))
+    async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> WrongBody:
+        self.questions.append((handler, queue, len(bodies)))
         if b"hangs" in bodies:
             await asyncio.Event().wait()
         if b"crashes" in bodies:
@@ -64,25 +64,28 @@ def keyed(body: bytes) -> TaskBatch:
     return TaskBatch(handler="f", ids=Ids(keys=(keyed_id("default", "k"),)), bodies=(body,), keys=("k",))
 
 
-async def test_requests_share_one_question_for_each_handler() -> None:
+async def test_requests_share_one_question_for_each_handler_and_queue() -> None:
     it = Parts()
-    found = await asyncio.gather(*(it.shared.validate(name, [b"{}", b"{}"]) for name in "fgff"))
-    assert (found, it.questions) == ([None] * 4, [("f", 6), ("g", 2)])
+    kinds = [("f", "mail"), ("g", "mail"), ("f", "mail"), ("f", "pay")]
+    found = await asyncio.gather(*(it.shared.validate(*kind, [b"{}", b"{}"]) for kind in kinds))
+    assert (found, it.questions) == ([None] * 4, [("f", "mail", 4), ("g", "mail", 2), ("f", "pay", 2)])
 
 
 async def test_a_body_that_is_wrong_or_ends_the_worker_fails_only_its_own_request() -> None:
     it = Parts()
     requests = [("f", [b"{}"]), ("g", [b"crashes"]), ("f", [b"{}", b"wrong"]), ("g", [b"{}"])]
-    found = await asyncio.gather(*(it.shared.validate(*each) for each in requests), return_exceptions=True)
+    found = await asyncio.gather(
+        *(it.shared.validate(name, "mail", bodies) for name, bodies in requests), return_exceptions=True
+    )
     assert (found[0], type(found[1]), found[2], found[3]) == (None, Unavailable, (1, "no fit"), None)
 
 
 async def test_a_question_that_hangs_does_not_hold_up_later_ones() -> None:
     it = Parts()
-    hanging = asyncio.create_task(it.shared.validate("f", [b"hangs"]))
+    hanging = asyncio.create_task(it.shared.validate("f", "mail", [b"hangs"]))
     while not it.questions:
         await asyncio.sleep(0)
-    assert await asyncio.wait_for(it.shared.validate("f", [b"{}"]), 60) is None
+    assert await asyncio.wait_for(it.shared.validate("f", "mail", [b"{}"]), 60) is None
     hanging.cancel()
 
 
