@@ -151,6 +151,7 @@ def _fetch(say: Callable[[str], None], version: str) -> Path:
         ) from error
     try:
         _copy_dependencies(maven, beside, version)
+        shutil.rmtree(beside / "maven", ignore_errors=True)
         beside.chmod(0o755)
         try:
             beside.rename(cache)
@@ -168,6 +169,7 @@ def _copy_dependencies(maven: str, folder: Path, version: str) -> None:
     (folder / "pom.xml").write_text(POM.format(version=version), "utf-8")
     command = [maven, "-q", "-B", "-f", str(folder / "pom.xml"), PLUGIN, "-DincludeScope=runtime"]
     command.append(f"-DoutputDirectory={folder / 'lib'}")
+    command.append(f"-Dmaven.repo.local={folder / 'maven'}")  # so that ~/.m2 stays as it is
     try:
         ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=FETCH_S_MAX)
     except subprocess.TimeoutExpired:

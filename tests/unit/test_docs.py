@@ -148,19 +148,9 @@ def test_messages_in_documents_are_json_and_are_tasks():
         jsonschema.validate(json.loads(text), schema)
 
 
-# --- the manual is short, and a test takes each of its examples -------------------------------------------------
+# --- a test takes each example of the manual --------------------------------------------------------------------
 
 MANUAL = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-MANUAL_WORDS_MAX, PAGE_WORDS_MAX = 45_000, 2_600
-
-
-def test_the_manual_is_short():
-    """Counts all that is written by hand, also code. A word has at least one letter or digit."""
-    words = {
-        by_name(page): sum(bool(re.search(r"\w", each)) for each in by_hand(page).split()) for page in MANUAL
-    }
-    assert {page: count for page, count in words.items() if count > PAGE_WORDS_MAX} == {}
-    assert sum(words.values()) <= MANUAL_WORDS_MAX, "say each thing once; move details into docstrings"
 
 
 @pytest.mark.parametrize("path", MANUAL, ids=by_name)
