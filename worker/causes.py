@@ -27,7 +27,7 @@ VERSION = "v1"
 FRAMES_MAX = 8
 CHAIN_MAX = 8
 TITLE_CHARS_MAX = 300
-ARGUMENT_CHARS = range(3, 101)  # shorter arguments are found in many texts by chance
+ARGUMENT_CHARS_MIN = 3  # shorter arguments are found in many texts by chance
 ARGUMENTS_MAX = 100
 BODY_BYTES_MAX = 64 * 1024  # larger bodies are not searched for arguments
 
@@ -88,16 +88,20 @@ def masked(line: str, body: bytes = b"", names: Container[str] = ()) -> str:
     """Returns an error's text with words such as ``<n>`` in the place of all that differs from task to task.
 
     ``names`` stay, although they are quoted."""
-    for name, value in _arguments(body):
-        if value in line:
-            pattern = rf"(?<![\w<])([\"'`]?){re.escape(value)}\1(?!\w)"
-            line = re.sub(pattern, f"<{name}>", line)
 
     def word(found: re.Match[str]) -> str:
         stays = found.lastgroup == "kept" or (found.lastgroup == "text" and found[0][1:-1] in names)
         return found[0] if stays else f"<{found.lastgroup}>"
 
-    return _VARIABLE.sub(word, line)[:TITLE_CHARS_MAX]
+    return _VARIABLE.sub(word, without_arguments(line, body))[:TITLE_CHARS_MAX]
+
+
+def without_arguments(line: str, body: bytes) -> str:
+    """Returns an error's text with the name of each text of the task's body in the place of that text."""
+    for name, value in _arguments(line, body):
+        pattern = rf"(?<![\w<])([\"'`]?){re.escape(value)}\1(?!\w)"
+        line = re.sub(pattern, f"<{name}>", line)
+    return line
 
 
 def _names_in_code(trace: TracebackType | None) -> set[str]:
@@ -116,12 +120,12 @@ def _names_in_code(trace: TracebackType | None) -> set[str]:
     return names
 
 
-def _arguments(body: bytes) -> list[tuple[str, str]]:
-    """Returns the texts in a body with the name of each, the longest first."""
+def _arguments(line: str, body: bytes) -> list[tuple[str, str]]:
+    """Returns the texts of a body that ``line`` contains, with the name of each, the longest first."""
     if not 2 < len(body) <= BODY_BYTES_MAX:
         return []
     try:
-        texts = list(_texts("text", msgspec.json.decode(body)))
+        texts = [each for each in _texts("text", msgspec.json.decode(body)) if each[1] in line]
     except UNDECODABLE:
         return []
     return sorted(texts[:ARGUMENTS_MAX], key=lambda one: -len(one[1]))
@@ -129,7 +133,7 @@ def _arguments(body: bytes) -> list[tuple[str, str]]:
 
 def _texts(name: str, value: Any) -> Iterator[tuple[str, str]]:
     if isinstance(value, str):
-        if len(value) in ARGUMENT_CHARS:
+        if len(value) >= ARGUMENT_CHARS_MIN:
             yield name, value
     elif isinstance(value, dict):
         for key, inner in value.items():

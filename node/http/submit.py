@@ -30,11 +30,10 @@ from oncekeeper.message.envelope import (
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
-from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, QUEUES, WHO, Query, id_texts, read_bytes
+from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
 from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, check_messages, submit, wrong_field
-from oncekeeper.node.operations.worker_rights import OTHER_TASK
 from oncekeeper.submits.parent import names_cluster, parent_text, with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
@@ -134,14 +133,9 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
     work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
     store = partial(request.app[ROUNDS].run, work) if len(raw) <= SMALL_BYTES else work
-    try:
-        if (message := _single_unique(node, raw, request.content_type, origin)) is not None:
-            return await _submit_unique(node, request.app[FIRSTS], message, store)
-        return await store()
-    except ApiError as error:
-        if request[QUEUES] and (error.status, error.field) == (409, "key"):
-            raise ApiError(409, OTHER_TASK, "key") from error
-        raise
+    if (message := _single_unique(node, raw, request.content_type, origin)) is not None:
+        return await _submit_unique(node, request.app[FIRSTS], message, store)
+    return await store()
 
 
 def _parent(node: NodeApi, query: SubmitQuery) -> str:

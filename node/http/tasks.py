@@ -25,6 +25,7 @@ from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
+from oncekeeper.node.operations.readers import is_of_queues, is_open_to_submitters, shown_error
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_facts import Facts, LogEntryRef, closing
@@ -32,7 +33,7 @@ from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
 from oncekeeper.node.operations.texts import read_id, when
 from oncekeeper.node.operations.value_of_task import ShownValue
 from oncekeeper.node.operations.worker_rights import check_may_stop
-from oncekeeper.task_info import UNGUESSABLE, error_class
+from oncekeeper.task_info import error_class
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import state_name
 
@@ -158,23 +159,22 @@ async def get_task(
     `submit` gets only [a part](../operate/security.md#roles) of that, and so does a worker for the
     tasks of other queues.
     """
-    role, queues = request[ROLE], request[QUEUES]
+    role = request[ROLE]
     if role not in ("submit", WORKER):
         return await local_history(node, id) if query.local else view(await gather(node, id))
     if query.local:
         raise ApiError(403, f"the role of this token is {role}; local needs view or admin", "local")
-    whole = view(await gather(node, id))
-    if role == WORKER and (not queues or whole.queue in queues):
-        return whole
-    return for_submitter(whole, is_closed=role == WORKER or bool(node.ring.ids))
+    facts = await gather(node, id)
+    if role == WORKER and is_of_queues(facts, request[QUEUES]):
+        return view(facts)
+    return for_submitter(view(facts), is_open=role != WORKER and is_open_to_submitters(node, facts))
 
 
-def for_submitter(whole: TaskAnswer, is_closed: bool) -> TaskAnswer:
-    """Returns what a submitter's token may read. ``is_closed``: also a task with an unguessable key keeps its body.
+def for_submitter(whole: TaskAnswer, is_open: bool) -> TaskAnswer:
+    """Returns what a submitter's token may read. ``is_open``: it may read the arguments of this task.
 
     Most ids can be guessed, so the token can ask about the tasks of all other submitters. It gets no arguments, and
     no texts that may quote them. The answer is built anew, so that a new field is not shown by mistake."""
-    is_open = (whole.key or "").startswith(UNGUESSABLE) and not is_closed
     has_errors = is_open and whole.merged_into is None  # those of another task may quote its arguments
     attempts = [
         AttemptRow(
@@ -330,14 +330,18 @@ class ResultAnswer(msgspec.Struct):
     unreachable: tuple[str, ...] | UnsetType = UNSET
 
 
-async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAnswer:
+async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web.Request) -> ResultAnswer:
     """The result of a task
 
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
     returned; an executed task without a known result was settled by evidence, or its history is lost
     (`note`). `error` is why it is a dead letter. A merged task has the answer of the task that stands for it.
+
+    The role `submit` gets the error without the task's arguments. A worker gets only the class of the error if
+    the task is in another queue.
     """
     asked = id_text(id)
+    shown = partial(shown_error, node, request[ROLE], request[QUEUES], id)
     state = await lookup.wait_until_ended(node, id, query.wait_ms)
     if state == "cancelled" and (lead := await lookup.failed_lead(node, id)) is not None:
         with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
@@ -348,12 +352,15 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery) -> ResultAns
         answer.known = found.known
         if not found.known:
             answer.note, answer.unreachable = found.note, found.unreachable
+            if found.error:
+                answer.note = f"it took effect, and {await shown(found.error)}"
         elif found.body is not None:
             answer.result = msgspec.Raw(found.body)
     elif state == "dead":
-        answer.error = await lookup.last_error(node, id)
+        answer.error = await shown(await lookup.last_error(node, id))
     elif node.ledger.describe(id).is_closed:
-        answer.error = f"it was a dead letter, and was closed: {await lookup.last_error(node, id)}"
+        error = await shown(await lookup.last_error(node, id))
+        answer.error = f"it was a dead letter, and was closed: {error}"
     elif state == "cancelled":
         answer.error = "it was cancelled before it started"
         if node.ledger.describe(id).fence:

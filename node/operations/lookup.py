@@ -71,6 +71,7 @@ class FoundResult(msgspec.Struct, frozen=True):
     known: bool
     body: bytes | None = None  # JSON; None if the handler returned nothing
     note: str = ""
+    error: str = ""  # instead of a note: why the worker stored no result, in its words
     unreachable: tuple[str, ...] = ()  # nodes that may know the result and did not answer
 
 
@@ -240,8 +241,10 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
     claimed_ms = max(each.claimed_ms for each in (history, *histories))
     if told is not None and told.held_ms is not None:
         progress, claimed_ms = told.progress, max(1, wall_ms() - told.held_ms)
+    copies = [message_of(parked), *(place.batch for place in places), *attempts]
     return Facts(
         id=task_id,
+        queues=frozenset(each.queue for each in copies if each is not None),
         batch=batch,
         state=state,
         standing=standing,
@@ -442,8 +445,7 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
         finished = finished_attempt(known.attempts)
         if finished is not None:
             if finished.error and not finished.results:
-                # The attempt took effect. Its error says why no result was stored.
-                return FoundResult(False, note=f"it took effect, and {finished.error}")
+                return FoundResult(False, error=finished.error)
             return FoundResult(True, finished.results[0] if finished.results else None)
         if silent:
             break  # a silent node may have the result; each try costs its whole timeout, so the caller asks again

@@ -52,6 +52,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     due_in_ms: int = 0  # if the state is "delayed"
     handler: str = ""
     queue: str = ""
+    queues: frozenset[str] = frozenset()  # of all its messages and attempts; submitters can choose ids
     key: str = ""
     submitted_ms: int = 0
     submitted_by: str = ""

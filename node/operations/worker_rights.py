@@ -18,9 +18,6 @@ from oncekeeper.node.operations.delayed_tasks import places_of
 from oncekeeper.node.operations.lookup import message_of
 from oncekeeper.raft.ledger.ledger import Ledger
 
-OTHER_TASK = "nothing was stored, because a key belongs to a task that asks for something else"
-"""Stands in place of a conflict's text, which quotes the body of that task."""
-
 
 async def check_own(node: NodeApi, queues: frozenset[str], task_ids: Collection[TaskId]) -> None:
     """Raises ApiError 403 unless all these tasks are in ``queues``. Empty ``queues`` allow every task."""
@@ -75,4 +72,4 @@ def shown_conflict(error: KeyConflict, queues: frozenset[str], batches: Collecti
     """Returns the answer to a conflict among the keys of ``batches``, without bodies of other queues' tasks."""
     hidden = {key for batch in batches if queues and batch.queue not in queues for key in batch.keys}
     standing = {key: body for key, body in error.standing.items() if key not in hidden}
-    return ApiError(409, OTHER_TASK if hidden else str(error), "key", standing=standing)
+    return ApiError(409, str(error), "key", standing=standing)

@@ -108,6 +108,7 @@ class FakeNode:
         self.answers: dict[str, Callable[[str, str], Any]] = {}  # by peer: (method, path) -> body, or raises
         self.reports: dict[int, PartitionStatus] | None = None
         self.wrong_body: tuple[int, str] | None = None
+        self.validated: list[tuple[str, list[bytes]]] = []  # with their queue
         self.check_says = Part(0, 1, Ended.TRUE)
         self.checked: list[Work] = []
         self.outputs = TaskOutputs(self.records.add_output)
@@ -185,6 +186,7 @@ class FakeNode:
             raise Unavailable("no leader is known")
 
     async def validate(self, handler: str, queue: str, bodies: Sequence[bytes]) -> tuple[int, str] | None:
+        self.validated.append((queue, list(bodies)))
         return self.wrong_body
 
     async def check(self, work: Work) -> Part:
@@ -304,6 +306,11 @@ class Caller:
         url = f"http://127.0.0.1:{self.port}{path}"
         async with self._session.get(url, headers={"Authorization": f"Bearer {TOKEN}"}) as response:
             return await response.text()
+
+    async def raw(self, method: str, path: str, token: str, body: Any = None) -> tuple[int, str]:
+        url, headers = f"http://127.0.0.1:{self.port}{path}", {"Authorization": f"Bearer {token}"}
+        async with self._session.request(method, url, headers=headers, json=body) as response:
+            return response.status, await response.text()
 
     async def post(self, path: str, body: Any = None, **options: Any) -> Answer200:
         if body is not None:
