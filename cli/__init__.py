@@ -14,6 +14,17 @@ import sys
 
 
 def main() -> None:
+    from oncekeeper.host.libraries import TooOld, require
+
+    try:
+        require("typer", "rich", "msgspec")  # without these, no command could even report an error
+    except TooOld as error:
+        if "--json" in sys.argv:
+            import json
+
+            print(json.dumps({"error": str(error)}))
+        sys.exit(f"error: {error}")
+
     from oncekeeper.cli.program import run
 
     sys.exit(run(sys.argv[1:]))

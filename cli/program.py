@@ -17,6 +17,7 @@ from typer import Option
 from typer.core import TyperGroup
 
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, INTERRUPTED, CliError, note, print_json
+from oncekeeper.host.libraries import require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, IS_POSIX, NEEDS_LINUX
 
 GROUPS = {
@@ -64,6 +65,8 @@ START_NODES = frozenset(
     {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "worker"}
 )
 """Commands that need Linux."""
+NEED_ALL_LIBRARIES = START_NODES | {"cluster restart", "cluster upgrade", "dev"}
+"""Commands that refuse old libraries before they stop or start anything. The others must still work then."""
 NEED_POSIX = frozenset({"backup", "certs", "cluster", "config", "console", "dev", "logs", "node"})
 """Commands that work with the files of nodes, which Windows cannot have."""
 PLUGINS = "oncekeeper.commands"
@@ -176,6 +179,8 @@ def _refuse_other_systems(arguments: list[str]) -> None:
     names = {" ".join(words[:1]), " ".join(words[:2])}
     if (names & START_NODES and not IS_LINUX) or (names & NEED_POSIX and not IS_POSIX):
         raise CliError(NEEDS_LINUX)
+    if names & NEED_ALL_LIBRARIES:
+        require_for_nodes()
 
 
 def run(arguments: list[str]) -> int:

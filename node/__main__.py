@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.connection.discovery import DEV_LOCK
+from oncekeeper.host.libraries import TooOld, require_for_nodes
 from oncekeeper.host.systems import IS_LINUX, NEEDS_LINUX
 from oncekeeper.node.cluster.config import ConfigError, NodeConfig, load_config
 from oncekeeper.node.cluster.directory import read_secret
@@ -55,7 +56,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     try:
         return run(asked.config, asked.set, is_dev=asked.standby)
-    except ConfigError as error:
+    except (ConfigError, TooOld) as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_BAD_CONFIG
     except Locked as error:
@@ -96,9 +97,10 @@ def import_modules() -> None:
 
 
 def run(path: Path, pairs: list[str], is_dev: bool = False) -> int:
-    """Raises ConfigError, Locked (the node is running already), or ClusterError (its data cannot be used)."""
+    """Raises ConfigError, TooOld, Locked (the node runs already), or ClusterError (its data cannot be used)."""
     if not IS_LINUX and not is_dev:
         raise Unfit(NEEDS_LINUX)
+    require_for_nodes()
     config = load_config(path, parse_flags(pairs))
     read_secret(config.cluster_dir)
     config.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import ApplicationError, InDoubt, TimeIsUp
 from oncekeeper.foreign import Embedded, ForeignError, result_of
+from oncekeeper.host.libraries import require
 from oncekeeper.retries import GiveUp
 from oncekeeper.text.cutting import cut
 
@@ -100,6 +101,7 @@ class JavaClass(Embedded):
 
     def load(self) -> None:
         try:
+            require("jpype1")
             import jpype
         except ImportError as error:
             raise ApplicationError(

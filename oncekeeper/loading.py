@@ -8,6 +8,7 @@ import sys
 
 from oncekeeper.app import App
 from oncekeeper.errors import ApplicationError, OncekeeperError
+from oncekeeper.host.libraries import require
 
 _CELERY_ADAPTER = "oncekeeper.celery.application"
 """It is loaded by name, like the plugins of logs, because it builds on the library, and needs Celery."""
@@ -63,6 +64,7 @@ def load_app(target: str, app_dir: str | os.PathLike[str] | None = None) -> App:
 
 def _of_celery(celery: object, target: str) -> App:
     try:
+        require("celery")
         app: App = importlib.import_module(_CELERY_ADAPTER).app_of(celery)
     except OncekeeperError as error:
         raise ApplicationError(f"app={target!r}: {error}") from None

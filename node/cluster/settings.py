@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from oncekeeper.host.libraries import require
 from oncekeeper.log.postgresql.urls import is_clear, without_password
 from oncekeeper.node.cluster.addresses import NODE_ID, NODE_ID_RULE, Address, ConfigError, PeerAddress
 
@@ -249,6 +250,8 @@ def check_history(url: str) -> None:
         )
     if url and find_spec("psycopg") is None:
         raise ConfigError("history in PostgreSQL needs Oncekeeper with its extra 'postgres'", "history")
+    if url:
+        require("psycopg", by="history in PostgreSQL")
 
 
 def refuse_shown_password(flags: Mapping[str, object]) -> None:

@@ -302,7 +302,7 @@ class HistoryFile:
             ],
         )
         self._db.executemany(
-            f"INSERT INTO cause_hours VALUES ({_marks(7)}) ON CONFLICT DO UPDATE SET"
+            f"INSERT INTO cause_hours VALUES ({_marks(7)}) ON CONFLICT (hour_ms, cause, handler) DO UPDATE SET"
             " failed = failed + excluded.failed, gave_up = gave_up + excluded.gave_up,"
             " first_ms = min(first_ms, excluded.first_ms), last_ms = max(last_ms, excluded.last_ms)",
             [(*place, *counts) for place, counts in hours.items()],

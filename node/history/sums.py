@@ -119,12 +119,12 @@ CREATE TABLE IF NOT EXISTS sum_spans (
 );
 """
 _ADD = (
-    f"{', ?' * len(_NAMES)}) ON CONFLICT DO UPDATE SET "
+    f"{', ?' * len(_NAMES)}) ON CONFLICT ({{key}}) DO UPDATE SET "
     + "".join(f"{name} = {name} + excluded.{name}, " for name in _NAMES[:-1])
     + "waited_ms_max = max(waited_ms_max, excluded.waited_ms_max)"
 )
-_ADD_RECENT = f"INSERT INTO recent_sums VALUES (?, ?, ?{_ADD}"
-_ADD_STEP = f"INSERT INTO sums VALUES (?, ?, ?, ?{_ADD}"
+_ADD_RECENT = "INSERT INTO recent_sums VALUES (?, ?, ?" + _ADD.format(key="at_ms, queue, handler")
+_ADD_STEP = "INSERT INTO sums VALUES (?, ?, ?, ?" + _ADD.format(key="step_ms, at_ms, queue, handler")
 _TOTALS = "".join(f"sum({name}), " for name in _NAMES[:-1]) + "max(waited_ms_max)"
 _OF_PERIOD = f"""(
     SELECT at_ms, queue, handler, {", ".join(_NAMES)} FROM sums

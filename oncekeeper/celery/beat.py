@@ -16,6 +16,7 @@ import base64
 import logging
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby
@@ -27,7 +28,6 @@ from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from celery.schedules import crontab, schedule
 from kombu import serialization
 from kombu.exceptions import KombuError
-from tzlocal import get_localzone_name
 
 from oncekeeper import App, ApplicationError, InvalidHandler, InvalidSchedule, current_task, every
 from oncekeeper.celery.message import CeleryCall
@@ -223,5 +223,8 @@ def _zone_name(zone: tzinfo) -> str:
     if zone == UTC:
         return "UTC"
     if type(zone).__name__ in ("LocalTimezone", "tzlocal"):  # with enable_utc=False, and no timezone
-        return str(get_localzone_name())
+        with suppress(ImportError):  # Celery 5.5 does not bring it, and our extra may not be installed
+            from tzlocal import get_localzone_name
+
+            return str(get_localzone_name())
     raise ValueError(f"the time zone {zone!r} has no name: set timezone to one such as 'Europe/Berlin'")

@@ -28,6 +28,7 @@ from kombu.utils.json import dumps, loads
 
 from oncekeeper import App, ApplicationError, GiveUp, KeyConflict, every
 from oncekeeper.celery.beat import OPTIONS, send
+from oncekeeper.host.libraries import require
 
 _log = logging.getLogger("oncekeeper.celery")
 
@@ -41,6 +42,7 @@ def declare(celery: Celery, app: App) -> None:
     """Adds the handlers ``beat:look`` and ``beat:send`` to ``app``. Does not use the database."""
     if not apps.is_installed("django_celery_beat"):
         raise ApplicationError("beat_scheduler names django-celery-beat: add it to INSTALLED_APPS")
+    require("django-celery-beat")
     BeatRows(celery, app)
 
 

@@ -21,6 +21,7 @@ from typing import Any
 from celery.result import GroupResult
 
 from oncekeeper.celery.sends import Sends, sends_here
+from oncekeeper.host.libraries import require
 
 _LOOK_S = 0.2
 
@@ -32,6 +33,7 @@ def guard(backend: Any) -> None:
     if "celery.backends.redis" in kinds:
         join = _join_by_claim
     elif "django_celery_results.backends.database" in kinds:
+        require("django-celery-results")
         join = _join_by_row
         backend.apply_chord = _unless_row_exists(backend.apply_chord)
     elif getattr(backend, "implements_incr", False):

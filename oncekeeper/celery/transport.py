@@ -14,6 +14,9 @@ from kombu.transport import base
 
 from oncekeeper.celery.channel import NO_WORKER, CeleryChannel
 from oncekeeper.celery.clients import SCHEME, UNREACHED
+from oncekeeper.host.libraries import require
+
+require("celery", by=f"the broker {SCHEME}")
 
 _NO_BEAT = (
     f"`celery beat` cannot use the broker {SCHEME}. Oncekeeper's nodes send the periodic tasks, "

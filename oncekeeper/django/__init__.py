@@ -7,10 +7,14 @@ this package before it has loaded the applications.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from oncekeeper.host.libraries import require
+
 if TYPE_CHECKING:
     from oncekeeper.django.project import app, task
 
 __all__ = ["app", "task"]
+
+require("django", by="oncekeeper.django")
 
 if not TYPE_CHECKING:  # a type checker that saw __getattr__ would accept any name
 

@@ -7,8 +7,12 @@ from importlib.util import find_spec
 
 from django.conf import settings
 
+from oncekeeper.host.libraries import require
+
 _is_backport = any(each.partition(".")[0] == "django_tasks" for each in settings.INSTALLED_APPS)
 PACKAGE = "django_tasks" if _is_backport or find_spec("django.tasks") is None else "django.tasks"
+if PACKAGE == "django_tasks":
+    require("django-tasks")
 
 base = import_module(f"{PACKAGE}.base")
 exceptions = import_module(f"{PACKAGE}.exceptions")

@@ -1,1 +1,1 @@
-"""What the operating system gives us: processes, forks, locks and clocks."""
+"""What the operating system gives us: processes, forks, locks, clocks and libraries."""

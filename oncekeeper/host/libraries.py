@@ -71,6 +71,12 @@ def require(*libraries: str, by: str = "Oncekeeper") -> None:
         raise TooOld(f"{by} needs {needs}: pip install {wanted}")
 
 
+def require_for_nodes() -> None:
+    """Raises TooOld unless this Python can run a node or a remote worker."""
+    require(*CORE)
+    require_sqlite()
+
+
 def require_sqlite() -> None:
     """Raises TooOld if the SQLite that this Python has loaded is too old."""
     import sqlite3

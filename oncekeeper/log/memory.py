@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from oncekeeper.host.libraries import require_sqlite
 from oncekeeper.log.embedded.file import make_tables
 from oncekeeper.log.embedded.log import EmbeddedLog
 
@@ -17,6 +18,7 @@ class MemoryLog(EmbeddedLog):
     def __init__(
         self, partitions: int = 12, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
     ) -> None:
+        require_sqlite()
         database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         make_tables(database, partitions, cluster_id="")
         super().__init__(database, Path(":memory:"), partitions, "", 0, clock_ms)

@@ -6,6 +6,7 @@ of the group ``oncekeeper.logs``. The entry point's name is the scheme, and it l
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol, cast
@@ -15,6 +16,7 @@ import msgspec
 from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.libraries import require
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.postgresql.urls import is_postgres
 
@@ -23,6 +25,7 @@ _BUILT_IN = {
     "kafka": "oncekeeper.log.kafka.plugin",
     "postgresql": "oncekeeper.log.postgresql.plugin",
 }
+_DRIVERS = {"kafka": ["confluent-kafka"], "postgresql": ["psycopg"]}
 
 
 class LogAddress(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +91,8 @@ def plugin_of(url: str) -> LogPlugin:
     scheme = "postgresql" if is_postgres(url) else url.partition(":")[0]
     try:
         if scheme in _BUILT_IN:
+            if _BUILT_IN[scheme] not in sys.modules:
+                require("msgspec", *_DRIVERS.get(scheme, ()), by="it")
             return cast(LogPlugin, import_module(_BUILT_IN[scheme]).PLUGIN)
         from importlib.metadata import entry_points  # slow to import, and rarely needed
 

@@ -1,5 +1,8 @@
 """Every import is declared, and a library that is older than its declaration is refused by name."""
 
+import ast
+import json
+import re
 import sqlite3
 import sys
 import tomllib
@@ -8,7 +11,13 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from oncekeeper import LogUnusable
+from oncekeeper.cli import main
+from oncekeeper.cli.program import run
 from oncekeeper.host.libraries import CORE, LOWEST, TooOld, require, require_sqlite
+from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.plugins import plugin_of
+from oncekeeper.node import __main__ as node
 from tests.support.imports import imports, sources
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,7 +35,12 @@ def test_every_import_is_declared_as_a_dependency_or_in_an_extra_for_users():
     names = {Requirement(line).name for line in PROJECT["dependencies"] + OF_EXTRAS}
     known = {MODULES.get(name, name.replace("-", "_")) for name in names}
     known |= {"oncekeeper", "annotationlib", *sys.stdlib_module_names}  # annotationlib is in Python 3.14
-    found = [each for path in sources(ROOT) for each in imports(path, ROOT)]
+    # Parsing all files would take seconds.
+    named = re.compile(r"""^ *(?:from|import) (\w+)|(?:import_module|__import__)\(["'](\w+)""", re.MULTILINE)
+    likely = [
+        path for path in sources(ROOT) if {*map("".join, named.findall(path.read_text("utf-8")))} - known
+    ]
+    found = [each for path in likely for each in imports(path, ROOT)]
     assert [str(each) for each in found if each.top not in known] == []
 
 
@@ -93,3 +107,56 @@ def test_an_sqlite_before_that_of_rhel_9_is_refused(monkeypatch):
     monkeypatch.setattr(sqlite3, "sqlite_version", "3.26.0")
     with pytest.raises(TooOld, match=r"needs SQLite 3.34 or newer \(this Python has 3.26.0\)"):
         require_sqlite()
+
+
+@pytest.mark.parametrize("command", ["cluster up", "cluster upgrade", "dev shop:app", "worker shop:app"])
+def test_nothing_is_started_or_stopped_with_an_old_library(monkeypatch, tmp_path, capsys, command):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(LOWEST, "aiohttp", "99")
+    assert run(command.split()) == 1
+    assert "needs aiohttp 99 or newer" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_neither_a_node_nor_the_test_kit_starts_on_an_old_sqlite(monkeypatch, capsys):
+    monkeypatch.setattr(sqlite3, "sqlite_version", "3.26.0")
+    assert node.main(["--config", "n1.toml"]) == 2  # its supervisor does not try again
+    assert "needs SQLite 3.34" in capsys.readouterr().err
+    with pytest.raises(TooOld):
+        MemoryLog()
+
+
+def test_an_old_typer_is_named_also_to_a_script(monkeypatch, capsys):
+    monkeypatch.setitem(LOWEST, "typer", "99")
+    monkeypatch.setattr(sys, "argv", ["oncekeeper", "status", "--json"])
+    with pytest.raises(SystemExit, match="error: Oncekeeper needs typer 99"):
+        main()
+    assert "needs typer 99" in json.loads(capsys.readouterr().out)["error"]
+
+
+@pytest.mark.parametrize(("log", "driver"), [("kafka", "confluent-kafka"), ("postgresql", "psycopg")])
+def test_a_log_names_its_old_driver(monkeypatch, log, driver):
+    monkeypatch.setitem(LOWEST, driver, "99")
+    monkeypatch.delitem(sys.modules, f"oncekeeper.log.{log}.plugin", raising=False)
+    with pytest.raises(LogUnusable, match=f"needs {driver} 99 or newer"):
+        plugin_of(f"{log}://127.0.0.1/shop")
+
+
+NEWER_SQL = re.compile(
+    r"ON CONFLICT DO UPDATE|\bRETURNING\b|DROP COLUMN|MATERIALIZED|\) STRICT|, STRICT|->>|DISTINCT FROM"
+    r"|(RIGHT|FULL)( OUTER)? JOIN|\b(unixepoch|unhex|octet_length|concat|concat_ws|string_agg|timediff)\("
+)
+"""What SQLite has learned since 3.34. tests/cluster/test_lowest_versions.py runs the real one."""
+
+
+def test_no_statement_for_sqlite_needs_more_than_its_lowest_version():
+    ours = ("console/", "node/history/", "oncekeeper/log/")
+    files = [path for path in sources(ROOT) if str(path.relative_to(ROOT)).startswith(ours)]
+    found = [
+        f"{path.name}:{each.lineno} has {newer[0]}"
+        for path in files
+        if "postgres" not in str(path.relative_to(ROOT))
+        for each in ast.walk(ast.parse(path.read_text("utf-8")))
+        if isinstance(each, ast.Constant) and (newer := NEWER_SQL.search(str(each.value)))
+    ]
+    assert found == []

@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from oncekeeper.errors import LogUnusable
+from oncekeeper.host.libraries import require_sqlite
 from oncekeeper.host.systems import sync
 from oncekeeper.log import delay_table as delay_rows
 
@@ -54,6 +55,7 @@ def log_path(path: str | os.PathLike[str]) -> Path:
 
 
 def connect(file: Path, create: bool) -> sqlite3.Connection:
+    require_sqlite()
     database = sqlite3.connect(
         f"{file.resolve().as_uri()}?mode={'rwc' if create else 'rw'}",
         uri=True,

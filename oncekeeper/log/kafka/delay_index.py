@@ -301,7 +301,7 @@ class DelayIndex(IndexFile):
                 for kind, some in groupby(changes, key=lambda change: change.kind):
                     _apply(database, slots, kind, list(some), now_ms)
                 database.execute(
-                    "INSERT INTO sources VALUES (?, ?, ?) ON CONFLICT DO UPDATE"
+                    "INSERT INTO sources VALUES (?, ?, ?) ON CONFLICT (source) DO UPDATE"
                     " SET position = excluded.position, epoch = max(epoch, excluded.epoch)",
                     (source, position, epochs.get(source, -1)),
                 )
