@@ -27,7 +27,7 @@ CORE: Final = {
     "typer": "0.15",
     "rich": "13",
     "uvloop": "0.21",
-    "cryptography": "43",
+    "cryptography": "45.0.1",
     "packaging": "24",
     "joserfc": "1.8",
     "cronsim": "2.6",
