@@ -13,27 +13,30 @@ from urllib.parse import quote, urlencode
 from oncekeeper.cli import digits
 from oncekeeper.cli.output import FAILED, UNREACHABLE, BadUsage, CliError, note
 from oncekeeper.connection.api_client import ApiClient, NoReply
+from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT, cluster_in_environment, place_of
 from oncekeeper.connection.discovery import directory_above, find_cluster, tls_context
 from oncekeeper.errors import ClusterUnreachable, NoCluster, Refused
 from oncekeeper.node.cluster.addresses import Address
 
-DEFAULT_DIRECTORY = "oncekeeper-data"
 # The kernel accepts connections for a node that is paused (SIGSTOP). Only a timeout shows that it does not answer.
 TIMEOUT_S = 10.0
 
 
 def directory_of(cluster: str | None) -> Path:
     """Returns the cluster's data directory. Raises CliError if addresses of nodes were given instead."""
-    named = cluster or os.environ.get("ONCEKEEPER_CLUSTER") or DEFAULT_DIRECTORY
-    if named.startswith(("http://", "https://")):
-        raise BadUsage(f"cluster={named} names addresses; this command needs a data directory")
-    return Path(named).expanduser().absolute()
+    try:
+        place = place_of(cluster or None)
+    except NoCluster as error:
+        raise BadUsage(str(error)) from None
+    if isinstance(place, tuple):
+        raise BadUsage(f"cluster={','.join(place)} names addresses; this command needs a data directory")
+    return place or Path(DIRECTORY_DEFAULT).absolute()
 
 
 def named_or_above(cluster: str | None) -> str | None:
     """Returns the cluster that the user has named. If there is none, and the current folder has no data directory,
     returns the nearest one in its parents, and says so. Commands that make a cluster must not use this."""
-    if cluster or os.environ.get("ONCEKEEPER_CLUSTER") or (above := directory_above()) is None:
+    if cluster or cluster_in_environment() or (above := directory_above()) is None:
         return cluster
     note(f"using the cluster in {above}")
     return str(above)

@@ -27,6 +27,7 @@ from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.node.cluster.locks import is_held
 from oncekeeper.node.cluster.renewal import Step
 from oncekeeper.node.cluster.supervisor import refuse_other_user
+from oncekeeper.text.lists import items_in
 
 certs_app = Typer(no_args_is_help=True)
 
@@ -55,7 +56,7 @@ def init(
 ) -> None:
     """Make an authority, and a key and certificate for each node. An existing cluster changes to TLS."""
     directory, cluster, files = _open(dir)
-    named = _names(nodes) or (list(cluster.peers) if cluster else [])
+    named = items_in(nodes) or (list(cluster.peers) if cluster else [])
     if not named:
         raise BadUsage(f"nodes is missing: {directory} holds no cluster, so say --nodes n1,n2,…")
     if cluster is not None:
@@ -229,15 +230,11 @@ def _open(dir: str | None) -> tuple[Path, ClusterDirectory | None, CertFiles]:
     return directory, cluster, CertFiles(cluster.certs_dir if cluster else directory / CERTS)
 
 
-def _names(text: str) -> list[str]:
-    return [name.strip() for name in text.split(",") if name.strip()]
-
-
 def _hosts(text: str, nodes: list[str], cluster: ClusterDirectory | None) -> dict[str, list[str]]:
     """Returns the hosts of each node: those given for it or for all nodes,
     and those in the cluster's configuration."""
     found: dict[str, list[str]] = {name: [] for name in nodes}
-    for item in _names(text):
+    for item in items_in(text):
         node, equals, host = item.rpartition("=")
         if equals and node not in found:
             raise BadUsage(f"hosts={item}: {node} is none of {', '.join(nodes)}")

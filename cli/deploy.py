@@ -27,6 +27,7 @@ from oncekeeper.node.cluster.bundles import Deployment, WheelFile, read_public_k
 from oncekeeper.node.cluster.config import read_shared
 from oncekeeper.node.cluster.directory import change_shared, open_cluster
 from oncekeeper.node.cluster.files import write_atomically
+from oncekeeper.text.lists import items_in
 
 if TYPE_CHECKING:
     from oncekeeper.node.api import DeployedCode
@@ -281,7 +282,7 @@ def accept(
     if len(read_public_keys(key)) != 1:
         raise BadUsage("name one key")
     before = str(read_shared(cluster.dir / "cluster.json").get("deploy_keys", ""))
-    keys = [each for each in before.split(",") if each and each != key] + [key]
+    keys = [each for each in items_in(before) if each != key] + [key]
     change_shared(cluster.dir, {"deploy_keys": ",".join(keys)})
     text = f"{len(keys)} keys may deploy code" if len(keys) > 1 else "this key may deploy code"
     tell(

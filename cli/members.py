@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import time
-import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -27,7 +26,7 @@ from oncekeeper.node.cluster.locks import hold_lock, is_held
 from oncekeeper.node.cluster.roster import peers_of
 from oncekeeper.node.cluster.supervisor import start_node
 from oncekeeper.raft.members import Members
-from oncekeeper.text.text_files import read_text
+from oncekeeper.text.text_files import read_text, toml_of
 
 POLL_S: Final = 0.1
 CHANGE_S_MAX: Final = 15.0
@@ -86,7 +85,7 @@ def follow_list(api: Api, cluster: ClusterDirectory) -> ClusterDirectory:
 
 def make_files(cluster: ClusterDirectory, node: str) -> None:
     """Makes certificate and directory of a new node on this machine. It gets the settings of the first one here."""
-    settings = tomllib.loads(read_text(cluster.config_path(cluster.here[0])))
+    settings = toml_of(read_text(cluster.config_path(cluster.here[0])))
     if cluster.tls or cluster.http_tls:
         # An earlier attempt may have made a certificate, and then failed to add the node.
         issue(CertFiles(cluster.certs_dir), cluster.cluster_id, node, (), days=DAYS_UNWATCHED, replace=True)

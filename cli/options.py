@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
 from typer import BadParameter, Option
 
-from oncekeeper.text.units import duration_ms
+from oncekeeper.cli.output import BadUsage
+from oncekeeper.text.lists import numbers_in
+from oncekeeper.text.text_files import text_of
+from oncekeeper.text.units import duration_ms, size_bytes
 
 
 def seconds(given: str | float) -> float:
@@ -19,6 +23,29 @@ def seconds(given: str | float) -> float:
             return float(given)  # such as 1e3 or inf
         except ValueError:
             raise BadParameter(str(error)) from None
+
+
+def size(given: str | int) -> int:
+    """The parser of options that take a size: 2GB, 512MiB, or a number of bytes."""
+    try:
+        return size_bytes(given)
+    except ValueError as error:
+        raise BadParameter(str(error)) from None
+
+
+def task_ids_in(words: list[str]) -> list[str]:
+    """Returns the ids in the arguments of a command, each once. The word ``-`` stands for those in standard input.
+    Raises BadUsage, also if there are words but no ids."""
+    from oncekeeper.dedup.ids import id_text, parse_id  # not at the top: --help would start later
+
+    try:
+        texts = [text_of(sys.stdin.buffer.read()) if word == "-" else word for word in words]
+        found = [id_text(parse_id(each)) for text in texts for each in numbers_in(text)]
+    except ValueError as error:
+        raise BadUsage(str(error)) from None
+    if not found and set(words) - {"-"}:
+        raise BadUsage("the list of ids is empty")
+    return list(dict.fromkeys(found))
 
 
 def iso_text(typed: str) -> str:
@@ -37,10 +64,8 @@ ClusterOption = Annotated[
     Option(
         "--cluster",
         "-c",
-        envvar="ONCEKEEPER_CLUSTER",
-        show_envvar=True,
         help="A data directory of this machine, or node addresses (http://HOST:PORT,…). "
-        "By default ./oncekeeper-data.",
+        "By default ONCEKEEPER_CLUSTER or ./oncekeeper-data.",
     ),
 ]
 DirOption = Annotated[

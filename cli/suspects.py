@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated, Any, cast
 
 from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, user_name
-from oncekeeper.cli.options import ClusterOption, JsonOption
+from oncekeeper.cli.options import ClusterOption, JsonOption, task_ids_in
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -20,7 +19,6 @@ from oncekeeper.cli.output import (
     print_json,
     print_table,
 )
-from oncekeeper.cli.tasks import checked_id
 from oncekeeper.text.words import counted, in_state, span_text
 
 RULE_MAX = 1_000  # suspects ruled by one request
@@ -97,12 +95,9 @@ def rule(
         raise BadUsage("name the tasks, or say --all")
     if not reason:
         raise BadUsage("reason is missing: --reason says how you know, for whoever asks why later")
-    if fence is not None and (ids == ["-"] or len(ids or []) != 1):
+    wanted = task_ids_in(ids or [])
+    if fence is not None and (ids == ["-"] or len(wanted) != 1):
         raise BadUsage("fence is of one claim: name one ID with --fence")
-    named = ids or []
-    if ids == ["-"]:
-        named = [line.strip() for line in sys.stdin if line.strip()]
-    wanted = [checked_id(each) for each in named]
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
     if all_of_them:
@@ -146,7 +141,7 @@ def check(
         raise BadUsage("name the tasks, or say --all")
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
-    wanted = [checked_id(each) for each in ids or []]
+    wanted = task_ids_in(ids or [])
     fences = _held_suspects(api) if all_of_them else _present_fences(api, wanted, outcomes)
     outcomes += _ask_of(api, "/v1/suspects/check", fences, CHECK_MAX, CHECK_S, by=by or user_name())
     open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)

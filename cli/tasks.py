@@ -14,7 +14,7 @@ from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import found_tasks, search_text, task_named
-from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text
+from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text, task_ids_in
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -62,7 +62,7 @@ NameArgument = Annotated[
 IdArguments = Annotated[
     list[str],
     Argument(
-        metavar="ID...", help="Digits, or k and 32 hexadecimal digits each.", autocompletion=completion.ids()
+        metavar="ID...", help="The tasks; - reads ids from standard input.", autocompletion=completion.ids()
     ),
 ]
 
@@ -81,6 +81,7 @@ def task_path(text: str) -> str:
 
 def _located(text: str, cluster: str | None) -> tuple[Api, str]:
     """Connects, and returns the path of the task with this id, key, or Celery id."""
+    text = text.rstrip("\r\n")  # as from a file with CRLF
     try:
         parse_id(text)
     except ValueError as error:
@@ -256,7 +257,7 @@ def _steer(
 ) -> int:
     """Sends the request for one task after the other. If some are refused, the others are still sent, and the
     command fails at the end."""
-    paths = {task_id: task_path(task_id) for task_id in task_ids}
+    paths = {task_id: task_path(task_id) for task_id in task_ids_in(task_ids)}
     api = connect(cluster)
     if verb == "retry" and not json:
         note_changed_code(api)

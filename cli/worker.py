@@ -8,9 +8,11 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from oncekeeper.cli.options import AppDirOption, seconds
+from oncekeeper.cli.options import AppDirOption, seconds, size
 from oncekeeper.cli.output import BadUsage
+from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.errors import NoCluster
+from oncekeeper.text.lists import items_in
 
 
 def worker(
@@ -29,7 +31,9 @@ def worker(
     async_tasks: Annotated[
         int, Option(min=1, max=4096, help="How many coroutines run at once, at most.")
     ] = 64,
-    memory_bytes: Annotated[int, Option(min=0, help="The memory of one process; 0: unlimited.")] = 1 << 30,
+    memory_bytes: Annotated[
+        int, Option(parser=size, metavar="SIZE", help="The memory of one process, such as 2GB; 0: unlimited.")
+    ] = 1 << 30,
     drain: Annotated[
         float, Option(parser=seconds, help="How long running tasks may finish after SIGTERM.")
     ] = 3600.0,
@@ -53,12 +57,13 @@ def worker(
 
     from oncekeeper.cli.preparing import app_named, as_named
     from oncekeeper.node.agent.options import WorkerOptions
-    from oncekeeper.node.cluster.config import check_app
+    from oncekeeper.node.cluster.config import check_app, check_worker_bytes
     from oncekeeper.node.cluster.cores import usable_cores
 
     app, app_dir = app_named(target, app_dir)
     check_app(app)
-    names = tuple(sorted({name.strip() for name in queues.split(",")} - {""}))
+    check_worker_bytes("memory-bytes", memory_bytes)
+    names = tuple(sorted(set(items_in(queues))))
     if queues.strip() and not names:
         raise BadUsage(f"queues={queues} names no queue")
     options = WorkerOptions(
@@ -85,12 +90,7 @@ def _by_addresses() -> dict[str, str]:
     are made from the data directory, so that the worker is the same there as anywhere."""
     from oncekeeper.connection import discovery as d
 
-    is_named = os.environ.get(d.CLUSTER_VARIABLE, "").strip()
-    if not (is_named or os.path.lexists(d.DIRECTORY_DEFAULT) or d.directory_above()):
-        if f"\ufeff{d.CLUSTER_VARIABLE}" in os.environ:
-            raise NoCluster(
-                f"a byte order mark stands before the name {d.CLUSTER_VARIABLE}: save its file as UTF-8 without one"
-            )
+    if not (cluster_in_environment() or os.path.lexists(d.DIRECTORY_DEFAULT) or d.directory_above()):
         raise NoCluster(
             f"{d.CLUSTER_VARIABLE} is not set. A worker needs it, {d.TOKEN_VARIABLE} and {d.CA_VARIABLE}; "
             "`oncekeeper cluster env --role worker` prints them on a node's machine"

@@ -18,7 +18,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from oncekeeper.connection.discovery import CLUSTER_VARIABLE, DEV_LOCK, DEV_TERMINAL
+from oncekeeper.connection.cluster_names import cluster_in_environment
+from oncekeeper.connection.discovery import DEV_LOCK, DEV_TERMINAL
 from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.host.systems import try_lock, wait_for_lock
 from oncekeeper.retries import GiveUp
@@ -31,7 +32,7 @@ _log = logging.getLogger("oncekeeper.debugger")
 
 def stop_at(frame: FrameType) -> None:
     """Stops the running task in this frame, if a person is there to debug it."""
-    task, directory = running_task(), Path(os.environ.get(CLUSTER_VARIABLE, ""))
+    task, directory = running_task(), Path(cluster_in_environment())
     try:
         terminal = Terminal(directory) if task is not None and _has_person(directory) else None
     except OSError:

@@ -29,6 +29,7 @@ from oncekeeper.message.formats import too_new
 from oncekeeper.node.cluster.addresses import ConfigError
 from oncekeeper.node.cluster.files import ClusterError, write_atomically
 from oncekeeper.text.cutting import quoted
+from oncekeeper.text.lists import items_in
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -101,7 +102,7 @@ def sign(deployment: Deployment, key: Ed25519PrivateKey) -> Signed:
 def read_public_keys(text: str) -> list[bytes]:
     """Raises ConfigError if the setting ``deploy_keys`` is wrong."""
     keys = []
-    for each in filter(None, (part.strip() for part in text.split(","))):
+    for each in items_in(text):
         try:
             key = base64.b64decode(each, validate=True)
         except binascii.Error:

@@ -41,6 +41,7 @@ from oncekeeper.node.cluster.settings import (
 )
 from oncekeeper.text.text_files import BadText, read_json, read_text, toml_of
 from oncekeeper.text.units import duration_ms, size_bytes, truth
+from oncekeeper.text.variables import PREFIX, variable, variable_names
 
 __all__ = [
     "CRASH_STEPS",
@@ -54,6 +55,7 @@ __all__ = [
     "PeerAddress",
     "check_app",
     "check_history",
+    "check_worker_bytes",
     "load_config",
     "load_with_origins",
     "parse_config",
@@ -63,9 +65,10 @@ __all__ = [
 
 FORMAT = 1
 WORKER_BYTES_MIN = 16_000_000  # Python itself needs more
-ENV_PREFIX = "ONCEKEEPER_"
 # These variables are read by other parts of the product. They are not settings of a node.
 ENV_OTHERS = frozenset({"ONCEKEEPER_CLUSTER", "ONCEKEEPER_TOKEN", "ONCEKEEPER_CA"})
+_LISTS = frozenset({"queues", "deploy_keys"})
+_MAY_HAVE_SECRETS = frozenset({"log", "history", "encryption_keys"})  # if they are wrong
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +89,7 @@ def load_with_origins(
     """Reads and checks the configuration. Changes no file. Raises ConfigError."""
     path = path.absolute()
     toml = _read_toml(path)
-    from_env = _read_env(os.environ if env is None else env)
+    from_env = _read_env(env)
     flags = dict(flags or {})
     _refuse_unknown(flags, "--set")
     refuse_shown_password(flags)
@@ -111,7 +114,7 @@ def load_with_origins(
 def check_environment(shared: Mapping[str, object], values: Mapping[str, object]) -> None:
     """Raises ConfigError if a cluster that is about to be made with these settings could not run with the
     environment variables of this process. ``shared`` goes into cluster.json, ``values`` into each node's file."""
-    from_env = _read_env(os.environ)
+    from_env = _read_env(None)
     _refuse_contradiction(shared, {"environment": from_env})
     parse_config({**shared, **values, **from_env}, base=Path.cwd())
 
@@ -143,21 +146,22 @@ def check_format(found: object, path: Path) -> None:
         raise ConfigError(f"{path}: {why}", "format")
 
 
-def _read_env(env: Mapping[str, str]) -> dict[str, object]:
-    known = {ENV_PREFIX + each.name.upper(): each.name for each in fields(NodeConfig) if each.name != "peers"}
+def _read_env(env: Mapping[str, str] | None) -> dict[str, object]:
+    known = {PREFIX + each.name.upper(): each.name for each in fields(NodeConfig) if each.name != "peers"}
     found: dict[str, object] = {}
-    for variable in sorted(env):
-        if not variable.startswith(ENV_PREFIX) or variable in ENV_OTHERS:
-            continue
-        if variable in known:
-            found[known[variable]] = env[variable]
+    for name in variable_names(env):
+        value = variable(name, env, refusal=ConfigError) if name in known or name in ENV_OTHERS else ""
+        if name in ENV_OTHERS:
+            continue  # it was read only because it may have swallowed settings in the next lines
+        if name in known:
+            found[known[name]] = value
             continue
         # Kubernetes and others set variables that begin with a service's name
         # (ONCEKEEPER_SERVICE_HOST). So an unknown variable is an error only if its name is nearly that
         # of a setting, because then it is a misspelling.
-        near = difflib.get_close_matches(variable, known, n=1, cutoff=0.9)
+        near = difflib.get_close_matches(name, known, n=1, cutoff=0.9)
         if near:
-            raise ConfigError(f"{variable} is no setting; the nearest is {near[0]}", variable)
+            raise ConfigError(f"{name} is no setting; the nearest is {near[0]}", name)
     return found
 
 
@@ -165,7 +169,7 @@ def _refuse_unknown(values: Iterable[str], where: str) -> None:
     known = list(SETTINGS)
     for name in values:
         if name not in known:
-            near = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
+            near = difflib.get_close_matches(name.removeprefix(PREFIX).lower(), known, n=1, cutoff=0.0)
             raise ConfigError(f"{where}: {name} is no setting; the nearest is {near[0]}", name)
 
 
@@ -175,8 +179,9 @@ def _refuse_contradiction(shared: Mapping[str, object], own: Mapping[str, Mappin
             continue
         for origin, layer in own.items():
             if name in layer and _meant(name, layer[name]) != _meant(name, shared[name]):
+                given = name if name in _MAY_HAVE_SECRETS else f"{name}={layer[name]}"
                 raise ConfigError(
-                    f"{name}={layer[name]} ({origin}) must be {shared[name]}, as in cluster.json: "
+                    f"{given} ({origin}) must be {shared[name]}, as in cluster.json: "
                     "all nodes of a cluster must agree on it",
                     name,
                 )
@@ -260,14 +265,23 @@ def _parse(name: str, kind: str, value: object, base: Path, rule: Setting) -> ob
         raise ConfigError(f"{name}={value!r} {str(error).partition(', not ')[0]}", name) from None
     if kind == "int":
         number = parse_int(name, value, rule.low, rule.high)
-        if name == "memory_bytes_max" and 0 < number < WORKER_BYTES_MIN:
-            raise ConfigError(
-                f"{name}={number} is in bytes, and too little for a worker: write 2GB, say", name
-            )
+        if name == "memory_bytes_max":
+            check_worker_bytes(name, number)
         return number
+    if name in _LISTS and isinstance(value, list) and all(isinstance(each, str) for each in value):
+        return ",".join(value)
+    if name == "kafka_acks" and type(value) is int:
+        return str(value)
     if not isinstance(value, str):
-        raise ConfigError(f"{name}={value!r} must be text", name)
+        given = name if name in _MAY_HAVE_SECRETS else f"{name}={value!r}"
+        raise ConfigError(f'{given} must be text, in quotes (")', name)
     return value
+
+
+def check_worker_bytes(name: str, number: int) -> None:
+    """Refuses a limit of memory that was probably meant in megabytes."""
+    if 0 < number < WORKER_BYTES_MIN:
+        raise ConfigError(f"{name}={number} is in bytes, and too little for a worker: write 2GB, say", name)
 
 
 def _path(name: str, value: object, base: Path) -> Path:

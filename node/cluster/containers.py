@@ -11,7 +11,6 @@ each node accepts them in the Host header, too.
 from __future__ import annotations
 
 import ipaddress
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -46,6 +45,7 @@ from oncekeeper.node.cluster.files import CertFiles, write_atomically
 from oncekeeper.node.cluster.joining import KAFKA_PROPERTIES, KEYS, keys_in_file
 from oncekeeper.node.cluster.restored import is_in_container
 from oncekeeper.text.text_files import read_text
+from oncekeeper.text.variables import variable_names
 
 APP_DIR: Final = Path("/app")
 NODE_TOML: Final = f"""\
@@ -79,7 +79,7 @@ class ContainerDirectory(ClusterDirectory):
 def open_here(directory: Path) -> ClusterDirectory:
     """Does ``open_cluster``, and finds the node of this container if the command runs in one."""
     cluster = open_cluster(directory)
-    if "ONCEKEEPER_NODE_ID" not in os.environ or not (directory / "node.toml").exists():
+    if "ONCEKEEPER_NODE_ID" not in variable_names() or not (directory / "node.toml").exists():
         return cluster
     config = load_config(directory / "node.toml")
     if not is_in_container(config):

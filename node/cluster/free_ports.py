@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import random
 import socket
 from pathlib import Path
@@ -14,6 +13,7 @@ from oncekeeper.node.cluster.config import (
     ConfigError,
 )
 from oncekeeper.node.cluster.files import ClusterError
+from oncekeeper.text.variables import variable
 
 PORTS_VARIABLE = "ONCEKEEPER_PORTS"  # the ports that new clusters on this machine choose from
 
@@ -42,7 +42,7 @@ def free_ports(count: int) -> list[int]:
 
 def port_range() -> tuple[int, int]:
     """Returns the first port that new clusters may take, and the one after the last. Raises ConfigError."""
-    if asked := os.environ.get(PORTS_VARIABLE):
+    if asked := variable(PORTS_VARIABLE, refusal=ConfigError):
         first, _, last = asked.partition("-")
         if first.isdecimal() and last.isdecimal() and 1 <= int(first) <= int(last) <= 65_535:
             return int(first), int(last) + 1

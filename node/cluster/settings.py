@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from oncekeeper.host.libraries import require
 from oncekeeper.log.postgresql.urls import is_clear, without_password
 from oncekeeper.node.cluster.addresses import NODE_ID, NODE_ID_RULE, Address, ConfigError, PeerAddress
+from oncekeeper.text.lists import items_in
 
 if TYPE_CHECKING:
     from oncekeeper.log.plugins import LogAddress
@@ -143,7 +144,7 @@ class NodeConfig:
     @property
     def served_queues(self) -> frozenset[str]:
         """The queues whose tasks this node takes; empty: all."""
-        return frozenset(name.strip() for name in self.queues.split(",")) - {""}
+        return frozenset(items_in(self.queues))
 
 
 SETTINGS: Mapping[str, Setting] = {each.name: each.metadata["setting"] for each in fields(NodeConfig)}

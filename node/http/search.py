@@ -27,6 +27,7 @@ from oncekeeper.node.operations.search import search
 from oncekeeper.node.operations.search_history import own_page
 from oncekeeper.node.operations.texts import State, read_id
 from oncekeeper.node.operations.wanted_tasks import PART_OF, TasksAnswer, WantedTasks
+from oncekeeper.text.lists import items_in
 
 
 class TasksQuery(LocalQuery):
@@ -99,7 +100,7 @@ class IdsQuery(Query):
     ids: Annotated[str, Meta(max_length=34 * ASKED_MAX, description="separated by commas")] = ""
 
     def read(self) -> list[TaskId]:
-        return [read_id(text, "ids") for text in self.ids.split(",") if text]
+        return [read_id(text, "ids") for text in items_in(self.ids)]
 
 
 async def get_attempts(node: NodeApi, query: IdsQuery) -> AttemptsAnswer:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import re
 import time
 from collections.abc import Callable
 from typing import TypeVar
-from urllib.parse import unquote
 
-from oncekeeper import App, Client, ClusterUnreachable, NoCluster, SubmitFailed, UnknownSubmit, current_task
+from oncekeeper import App, Client, ClusterUnreachable, SubmitFailed, UnknownSubmit, current_task
 
 T = TypeVar("T")
 
@@ -23,7 +21,6 @@ served: dict[str, App] = {}
 """In a worker: the application that it runs, by its broker URL. Its tasks always send to the worker's own cluster,
 because only there can what they send be stored together with their end."""
 _clients: dict[str, Client] = {}
-_ADDRESSES = re.compile(r"[^/,]+:[0-9]+(,[^/,]+:[0-9]+)*/?")
 
 
 def persistently(act: Callable[[], T]) -> T:
@@ -40,18 +37,8 @@ def persistently(act: Callable[[], T]) -> T:
         time.sleep(_AGAIN_S)
 
 
-def cluster_of(url: str) -> str | None:
-    """Returns what ``Client`` takes: a directory, addresses, or None for the variable ONCEKEEPER_CLUSTER."""
-    rest = url.removeprefix(SCHEME)
-    if "@" in rest.partition("/")[0]:  # do not show it
-        raise NoCluster("broker_url takes no user and no password: put the token into ONCEKEEPER_TOKEN")
-    if _ADDRESSES.fullmatch(rest):
-        return ",".join(f"https://{address}" for address in rest.rstrip("/").split(","))
-    return unquote(rest) if rest.strip("/") else None
-
-
 def client_of(url: str) -> Client:
     """Returns the one client of this process for the URL. Raises NoCluster."""
     if url in served:
         return served[url].client
-    return _clients.get(url) or _clients.setdefault(url, Client(cluster_of(url)))
+    return _clients.get(url) or _clients.setdefault(url, Client(url))

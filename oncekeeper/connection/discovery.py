@@ -10,33 +10,31 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
 
 import msgspec
 
+from oncekeeper.connection.cluster_names import CLUSTER_VARIABLE as CLUSTER_VARIABLE
+from oncekeeper.connection.cluster_names import DIRECTORY_DEFAULT as DIRECTORY_DEFAULT
+from oncekeeper.connection.cluster_names import TOKEN_VARIABLE as TOKEN_VARIABLE
+from oncekeeper.connection.cluster_names import place_of
 from oncekeeper.connection.pem_files import authorities_in, pem_of
 from oncekeeper.errors import NoCluster
 from oncekeeper.log.plugins import LogAddress
 from oncekeeper.text.text_files import BadText, read_json, read_text
+from oncekeeper.text.variables import variable
 
 if TYPE_CHECKING:
     import ssl
 
 CLUSTER_FORMAT = 1
-CLUSTER_VARIABLE = "ONCEKEEPER_CLUSTER"
-TOKEN_VARIABLE = "ONCEKEEPER_TOKEN"
 CA_VARIABLE = "ONCEKEEPER_CA"
 CA_INLINE = "base64:"
 """Begins a value of ONCEKEEPER_CA that has the certificates themselves (DER) and no path. So a program on another
 machine needs no file of the cluster."""
-DIRECTORY_DEFAULT = "oncekeeper-data"
 DEV_MARK = "made-by-dev"  # in a data directory that `oncekeeper dev` has made, and deletes when it ends
 DEV_LOCK = "dev.lock"  # `dev` holds it, also in the directory of a cluster that keeps its data
 DEV_TERMINAL = "dev.terminal"  # has the path of the terminal in which `dev` runs
 SECRET_BYTES = 32
-_URL = re.compile(r"""[\s"']*[A-Za-z][\w+.-]+(?::[\w+.-]+)?://""")  # also jdbc:postgresql://, and in quotes
-_HTTP = re.compile(r"""["']?https?://""")
-_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\da-fA-F:]+\]):\d+(,[^@]*)?")
 
 
 class NodeAddress(msgspec.Struct, frozen=True):
@@ -145,35 +143,19 @@ def find_cluster(
     """Returns the cluster that ``given`` names, or else ONCEKEEPER_CLUSTER, or else ./oncekeeper-data.
 
     Raises NoCluster, with the reason, if there is none."""
-    environ = os.environ if environ is None else environ
-    name = (
-        os.fspath(given) if given is not None else _variable(environ, CLUSTER_VARIABLE) or DIRECTORY_DEFAULT
-    )
-    if _HTTP.match(name):
-        token, ca = _variable(environ, TOKEN_VARIABLE), _variable(environ, CA_VARIABLE)
-        _refuse_quotes(
-            {CLUSTER_VARIABLE if given is None else "cluster": name, TOKEN_VARIABLE: token, CA_VARIABLE: ca}
-        )
-        found = _by_addresses(name, token, ca)
+    place = place_of(given, environ)
+    if isinstance(place, tuple):
+        found = _by_addresses(place, environ)
         if (own := own_clusters.get(found.token)) is not None:
             return msgspec.structs.replace(found, cluster_id=own.cluster_id, own=own)
         return found
-    if (url := _URL.match(name)) is not None:
-        # Name only the scheme, because the rest may have a password.
-        raise NoCluster(
-            f"{CLUSTER_VARIABLE if given is None else 'cluster'} is a URL that begins with {url[0]}, but must be "
-            "the cluster's data directory, or the addresses of its nodes. `oncekeeper cluster env --role submit` "
-            "prints them. A program that has only your database needs neither: it submits with submit_in"
-        )
-    if _HOST_AND_PORT.fullmatch(name) and not os.path.lexists(name):
-        raise NoCluster(f"cluster={name!r}: each address must begin with https://, or http:// without TLS")
-    if given is None and name == DIRECTORY_DEFAULT and (above := directory_above()) is not None:
+    if place is None and (above := directory_above()) is not None:
         # Only name it. It may be another project's cluster, in which this program's tasks would never run.
         raise NoCluster(
             f"there is no cluster in {Path.cwd()}, but there is one in {above}: run the program in "
             f"{above.parent}, or set {CLUSTER_VARIABLE}={above}"
         )
-    return _by_directory(Path(name).expanduser().absolute())
+    return _by_directory(place or Path(DIRECTORY_DEFAULT).absolute())
 
 
 def directory_above() -> Path | None:
@@ -188,20 +170,6 @@ def directory_above() -> Path | None:
             if not hasattr(os, "geteuid") or owner == os.geteuid():
                 return folder / DIRECTORY_DEFAULT
     return None
-
-
-def _variable(environ: Mapping[str, str], name: str) -> str:
-    """Returns the value, stripped: one from a file or a Kubernetes secret often ends with a newline."""
-    return environ.get(name, "").strip()
-
-
-def _refuse_quotes(values: Mapping[str, str]) -> None:
-    for name, value in values.items():
-        if value.startswith(('"', "'")):
-            raise NoCluster(
-                f"{name} begins with a quotation mark. Write it without quotes: `docker --env-file` and "
-                "`env $(cat FILE)` take them as part of the value"
-            )
 
 
 def tls_context(ca: str) -> ssl.SSLContext:
@@ -244,29 +212,20 @@ def inline_ca(file: str | os.PathLike[str]) -> str:
     return CA_INLINE + base64.b64encode(b"".join(context.get_ca_certs(binary_form=True))).decode()
 
 
-def _by_addresses(text: str, token: str, ca: str) -> Cluster:
-    urls = []
-    for part in text.split(","):
-        url = part.strip().rstrip("/").removesuffix("/v1")  # the routes begin with /v1 already
-        try:
-            parts = urlsplit(url)
-            # A load balancer's address has no port. With http:// that would send the token in clear by mistake.
-            has_port = parts.port is not None or (parts.scheme == "https" and not url.endswith(":"))
-            good = parts.scheme in ("http", "https") and bool(parts.hostname) and has_port
-            good = good and url == f"{parts.scheme}://{parts.netloc}" and "@" not in url
-        except ValueError:
-            good = False
-        if not good:
-            text, part = (re.sub(r"//[^/,]*@", "//…@", each) for each in (text, part))  # hides a password
-            raise NoCluster(f"cluster={text!r}: {part!r} must be http://HOST:PORT or https://HOST[:PORT]")
-        urls.append(url)
-    if len({url.partition("://")[0] for url in urls}) > 1:
-        raise NoCluster(f"cluster={text!r}: addresses must be all http:// or all https://")
+def _by_addresses(urls: tuple[str, ...], environ: Mapping[str, str] | None) -> Cluster:
+    token, ca = (variable(name, environ, refusal=NoCluster) for name in (TOKEN_VARIABLE, CA_VARIABLE))
     if not token:
-        raise NoCluster(f"cluster={text!r}: the token of the cluster must stand in {TOKEN_VARIABLE}")
-    if not (token.isascii() and token.isprintable()):  # do not show it: it is a secret
-        raise NoCluster(f"{TOKEN_VARIABLE} has a line break or another character that no token has")
-    return Cluster(directory=None, urls=tuple(urls), token=token, ca=ca)
+        raise NoCluster(
+            f"cluster={','.join(urls)!r}: the token of the cluster must stand in {TOKEN_VARIABLE}"
+        )
+    # Do not show these values: one is a secret, and may have slipped into the other.
+    if not re.fullmatch(r"[!#-&(-~]+", token):
+        raise NoCluster(
+            f"{TOKEN_VARIABLE} has a space, a quotation mark, a line break or another character that no token has"
+        )
+    if re.search(r"""^["']|\s(#|[A-Z_]+=[^=\s])""", ca) and not os.path.lexists(ca):
+        raise NoCluster(f"{CA_VARIABLE} has a quotation mark, a comment or another variable in its value")
+    return Cluster(directory=None, urls=urls, token=token, ca=ca)
 
 
 def _by_directory(directory: Path) -> Cluster:

@@ -14,6 +14,7 @@ from oncekeeper.encryption.private_files import exposure
 from oncekeeper.errors import LogUnusable
 from oncekeeper.message.formats import FORMAT_LINE, too_new
 from oncekeeper.text.text_files import text_of
+from oncekeeper.text.variables import variable
 
 KEY_BYTES = 32
 COMMAND_S = 30.0
@@ -36,7 +37,9 @@ class Source(NamedTuple):
         """A relative path is relative to ``directory``. Raises LogUnusable."""
         kind, _, value = text.partition(":")
         if kind not in ("file", "env", "command") or not value.strip():
-            raise LogUnusable(f"encryption_keys={text!r} {RULE}")
+            raise LogUnusable(
+                f"encryption_keys {RULE}: it names the place of the keys, and has no key itself"
+            )
         return cls(kind, str(directory / Path(value).expanduser()) if kind == "file" else value)
 
     def __str__(self) -> str:
@@ -62,9 +65,9 @@ class Source(NamedTuple):
             return text_of(file.read(), is_ascii=True)
 
     def _from_env(self) -> str:
-        if self.value not in os.environ:
-            raise ValueError("this process has no such environment variable")
-        return os.environ[self.value]
+        if not (keys := variable(self.value)):
+            raise ValueError("this process has no such environment variable, or it is empty")
+        return keys
 
     def _from_command(self) -> str:
         command = shlex.split(self.value)

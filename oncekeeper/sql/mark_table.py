@@ -5,12 +5,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Sequence
 from enum import Enum
 from typing import Any, NamedTuple
 
-from oncekeeper.connection.discovery import CLUSTER_VARIABLE, find_cluster
+from oncekeeper.connection.cluster_names import cluster_in_environment
+from oncekeeper.connection.discovery import find_cluster
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
 from oncekeeper.sql.database import Execute
@@ -29,7 +29,7 @@ class StandingMark(NamedTuple):
 def cluster_of_marks() -> str:
     """Returns the id of the cluster whose worker this is. Nodes set the variable for their workers. Without it, as
     in tests, marks have "" for the cluster."""
-    return find_cluster().cluster_id if os.environ.get(CLUSTER_VARIABLE) else ""
+    return find_cluster().cluster_id if cluster_in_environment() else ""
 
 
 class MarkTable:

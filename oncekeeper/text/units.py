@@ -50,9 +50,13 @@ def duration_ms(given: Duration) -> int:
         return round(parts[0][0] * 1000)
     if any(not unit for _, unit in parts):
         raise ValueError(f"{wrong}: each number needs its unit")
-    # M is a month in some programs, and a minute in others.
-    if not parts or any(unit == "M" or unit.lower() not in UNIT_MS for _, unit in parts):
+    if not parts or any(unit.lower() not in UNIT_MS for _, unit in parts):
         raise ValueError(wrong)
+    units_ms = [UNIT_MS[unit.lower()] for _, unit in parts]
+    # M is a month in some programs, and a minute in others. Next to hours or seconds, as in 1H30M, it is a minute.
+    for at, (_, unit) in enumerate(parts):
+        if unit == "M" and units_ms[:at][-1:] != [UNIT_MS["h"]] and units_ms[at + 1 :][:1] != [UNIT_MS["s"]]:
+            raise ValueError(f"{wrong}: M may be a month; write a small m for minutes")
     return round(sum(number * UNIT_MS[unit.lower()] for number, unit in parts))
 
 

@@ -58,10 +58,11 @@ def test_the_url_of_a_database_is_refused_with_the_remedy_and_without_its_passwo
 
 @pytest.mark.parametrize("quote", ["'", '"'])
 @pytest.mark.parametrize("name", ["ONCEKEEPER_CLUSTER", "ONCEKEEPER_TOKEN", "ONCEKEEPER_CA"])
-def test_a_variable_in_quotes_is_named_without_its_value(name: str, quote: str) -> None:
+def test_a_variable_may_stand_in_quotes_and_a_single_quote_is_named(name: str, quote: str) -> None:
     environ = {"ONCEKEEPER_CLUSTER": "https://a:1", "ONCEKEEPER_TOKEN": "hunter2", "ONCEKEEPER_CA": "ca.pem"}
-    with pytest.raises(NoCluster, match=f"^{name} begins with a quotation mark") as caught:
-        find_cluster(None, environ | {name: quote + environ[name] + quote})
+    assert find_cluster(None, environ | {name: quote + environ[name] + quote}) == find_cluster(None, environ)
+    with pytest.raises(NoCluster, match=f"^{name} .* quotation mark") as caught:
+        find_cluster(None, environ | {name: quote + environ[name]})
     assert environ[name] not in str(caught.value)
 
 

@@ -17,8 +17,12 @@ def test_without_variables_it_names_the_command_that_prints_them(tmp_path, monke
     with pytest.raises(NoCluster, match=r"ONCEKEEPER_CLUSTER is not set.*cluster env --role worker"):
         _by_addresses()
     monkeypatch.setenv("\ufeffONCEKEEPER_CLUSTER", "https://a:1")  # the first line of a file from Windows
-    with pytest.raises(NoCluster, match="byte order mark"):
-        _by_addresses()
+    monkeypatch.setenv("ONCEKEEPER_TOKEN", "t\r")
+    assert _by_addresses() == {
+        "ONCEKEEPER_CLUSTER": "https://a:1",
+        "ONCEKEEPER_TOKEN": "t",
+        "ONCEKEEPER_CA": "",
+    }
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from msgspec.structs import replace
@@ -113,8 +112,7 @@ def _check_group(log: KafkaLog) -> None:
 
 
 def _settings(place: LogAddress) -> KafkaSettings:
-    environ = {name: value for name, value in os.environ.items() if name not in _NODES_OWN}
-    return load(place.acks, place.settings_file or None, environ)
+    return load(place.acks, place.settings_file or None, without=_NODES_OWN)
 
 
 PLUGIN: LogPlugin = KafkaPlugin()

@@ -15,13 +15,14 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 from oncekeeper.encryption.private_files import exposure
 from oncekeeper.errors import LogUnusable
 from oncekeeper.text.text_files import BadText, text_of
+from oncekeeper.text.variables import variable, variable_names
 
 _log = logging.getLogger("oncekeeper.kafka")
 
@@ -197,17 +198,22 @@ def load(
     acks: str = "all",
     file: str | os.PathLike[str] | None = None,
     environ: Mapping[str, str] | None = None,
+    without: Collection[str] = (),
 ) -> KafkaSettings:
-    """Returns the settings of all three sources. ``file`` is read unless the environment names another one."""
-    environ = os.environ if environ is None else environ
+    """Returns the settings of all three sources. ``file`` is read unless the environment names another one.
+    ``without``: variables that are not meant for librdkafka."""
     values = {"acks": acks}
-    if named := environ.get(FILE_VARIABLE) or file:
+    names = [
+        name for name in variable_names(environ) if name.startswith(VARIABLE_PREFIX) and name not in without
+    ]
+    if named := (FILE_VARIABLE in names and variable(FILE_VARIABLE, environ, refusal=LogUnusable)) or file:
         values |= read_file(Path(named))
-    for name, value in environ.items():
-        if name.startswith(VARIABLE_PREFIX) and name != FILE_VARIABLE and not _OF_A_SERVICE.search(name):
+    for name in names:
+        if name != FILE_VARIABLE and not _OF_A_SERVICE.search(name):
             setting = name.removeprefix(VARIABLE_PREFIX).lower().replace("_", ".")
-            check({setting: value}, name)
-            values[setting] = value
+            values[setting] = variable(name, environ, refusal=LogUnusable, is_password=is_secret(setting))
+            check({setting: values[setting]}, name)
+            _warn_of_syntax(name, setting, values[setting])
     return KafkaSettings(values)
 
 
@@ -239,11 +245,15 @@ def read_file(file: Path) -> dict[str, str]:
         if name in values:
             raise LogUnusable(f"{file}:{number}: {name} stands here twice")
         values[name] = value.strip()
-        for pattern, mark in _NO_SYNTAX:
-            if pattern.search(values[name]):
-                _warn_once(f"{file}:{number}: {mark} a part of the value of {name}")
+        _warn_of_syntax(f"{file}:{number}", name, values[name])
     check(values, str(file))
     return values
+
+
+def _warn_of_syntax(source: str, name: str, value: str) -> None:
+    for pattern, mark in _NO_SYNTAX:
+        if pattern.search(value):
+            _warn_once(f"{source}: {mark} a part of the value of {name}")
 
 
 @functools.cache

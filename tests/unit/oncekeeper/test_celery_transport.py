@@ -17,7 +17,7 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from oncekeeper import App, Client, CurrentTask, NoCluster, UnknownSubmit
 from oncekeeper.celery import beat, bindings
-from oncekeeper.celery.clients import client_of, cluster_of
+from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.names import fit
 from oncekeeper.cli.preparing import open_log
@@ -45,19 +45,6 @@ def stored(app: Celery) -> list[TaskBatch]:
 def test_kombu_knows_the_scheme_without_an_import():
     program = "import celery; print(celery.Celery(broker='oncekeeper://').connection().transport.driver_name)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "oncekeeper\n"
-
-
-@pytest.mark.parametrize(
-    ("url", "cluster"),
-    [
-        ("oncekeeper://", None),
-        ("oncekeeper:///var/my%20data", "/var/my data"),
-        ("oncekeeper://./data", "./data"),
-        ("oncekeeper://a:1,b.example:2/", "https://a:1,https://b.example:2"),
-    ],
-)
-def test_the_url_names_the_cluster(url: str, cluster: str | None):
-    assert cluster_of(url) == cluster
 
 
 def test_every_name_gets_one_of_its_own_that_is_allowed():
