@@ -10,7 +10,7 @@ from typer import Argument, Typer
 
 from oncekeeper.cli.api import connect_directory, directory_of
 from oncekeeper.cli.clusters import HostOption, RanUntilOption
-from oncekeeper.cli.options import DirOption, JsonOption, iso_text
+from oncekeeper.cli.options import DirOption, JsonOption
 from oncekeeper.cli.output import UNREACHABLE, CliError, tell
 from oncekeeper.log.plugins import plugin_of
 from oncekeeper.message.envelope import parse_time, time_text
@@ -49,7 +49,7 @@ def restore(
 ) -> None:
     """Create a data directory from a backup. Then start it with `cluster up`."""
     directory = directory_of(dir)
-    ran_until_ms = parse_time(iso_text(ran_until), "ran_until") if ran_until else 0
+    ran_until_ms = parse_time(ran_until, "ran_until") if ran_until else 0
     made = backups.restore(backup, directory, ran_until_ms, host)
     _tell(made, directory, json)
     if made.others and not json:

@@ -48,12 +48,6 @@ def task_ids_in(words: list[str]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def iso_text(typed: str) -> str:
-    """Returns a time in ISO 8601 format, also if it was copied from ``why``: 2026-12-24 18:00:00.000 UTC."""
-    text = typed.strip()
-    return text[:-3].rstrip() + "Z" if text.upper().endswith("UTC") else text
-
-
 NewHandlerOption = Annotated[
     bool,
     Option("--new", help="No remote worker has the handler yet: let its tasks wait. Name their --queue."),

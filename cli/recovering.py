@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from oncekeeper.cli.api import connect_directory
-from oncekeeper.cli.options import iso_text
 from oncekeeper.cli.output import BadUsage, CliError, note, tell
 from oncekeeper.cli.starting import bring_down, held_locks, print_up, start_detached
 from oncekeeper.message.envelope import parse_time
@@ -27,7 +26,7 @@ from oncekeeper.node.cluster.supervisor import drain_s
 def recover_cluster(
     directory: Path, backup: Path | None, host: str, ran_until: str, timeout: float, json: bool
 ) -> None:
-    ran_until_ms = parse_time(iso_text(ran_until), "ran_until") if ran_until else 0
+    ran_until_ms = parse_time(ran_until, "ran_until") if ran_until else 0
     if ran_until_ms > wall_ms():
         raise BadUsage(f"ran_until={ran_until} must not be in the future")
     if backup is not None and not exists(directory):

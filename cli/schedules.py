@@ -49,8 +49,6 @@ def put(
         raise BadUsage("give either --cron or --every")
     from oncekeeper.schedules import misleading_step
 
-    if misleading := misleading_step(cron or ""):
-        note(f"warning: {misleading}")
     wanted = {
         "schedule": cron if cron is not None else f"every {every}",
         "handler": handler,
@@ -63,7 +61,10 @@ def put(
         "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
     }
     wanted = {field: value for field, value in wanted.items() if value is not None}
-    _tell_next(connect(cluster).put(_path(name), **wanted), json, "is put")
+    answer = connect(cluster).put(_path(name), **wanted)
+    if cron and (misleading := misleading_step(cron)):
+        note(f"warning: {misleading}")
+    _tell_next(answer, json, "is put")
 
 
 @schedule_app.command("list")

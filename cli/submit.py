@@ -18,7 +18,7 @@ from typer import Argument, Option
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, Unanswered, connect
 from oncekeeper.cli.changed_code import note_changed_code
-from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption, iso_text, seconds
+from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption, seconds
 from oncekeeper.cli.output import DONE, UNKNOWN, BadUsage, CliError, note, print_json
 from oncekeeper.cli.results import wait_for_results
 from oncekeeper.cli.status import progress
@@ -144,7 +144,7 @@ def due_text(delay: str | None, at: str | None, name: str = "at") -> str | None:
 
     now_ms = time.time_ns() // 1_000_000
     try:
-        due_ms = time_chosen(delay, at and iso_text(at), now_ms)
+        due_ms = time_chosen(delay, at, now_ms)
     except InvalidTask as error:
         field = name if error.field == "due" else error.field
         raise BadUsage(f"{field}: {error.rule}") from error

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from datetime import datetime
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -14,7 +13,7 @@ from oncekeeper.cli import completion
 from oncekeeper.cli.api import Api, connect, quoted
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.finding import found_tasks, search_text, task_named
-from oncekeeper.cli.options import ClusterOption, JsonOption, iso_text, task_ids_in
+from oncekeeper.cli.options import ClusterOption, JsonOption, task_ids_in
 from oncekeeper.cli.output import (
     DONE,
     FAILED,
@@ -32,6 +31,7 @@ from oncekeeper.cli.task_graph import ask_graph, graph_lines
 from oncekeeper.cli.task_page import print_page
 from oncekeeper.dedup.ids import parse_id
 from oncekeeper.text.cutting import cut
+from oncekeeper.text.moments import read_moment
 from oncekeeper.text.words import counted, counted_in, state_name
 
 RESCHEDULE_S = 20.0  # a reschedule waits for nodes that do not answer until their leases have ended
@@ -356,12 +356,12 @@ def _past(name: str, text: str | None) -> str | None:
     if text is None:
         return None
     try:
-        moment = datetime.fromisoformat(iso_text(text))
+        moment = read_moment(text)
         return time_text(max(1, round(moment.astimezone().timestamp() * 1000)))
-    except (ValueError, OverflowError):
+    except (ValueError, OverflowError) as error:
         if "-" in text or (text.strip().isdigit() and len(text.strip()) >= len("YYYYMMDD")):
             rule = "must be a date or time such as 2026-03-01 or 2026-03-01T18:00Z, or a duration such as 2d"
-            raise BadUsage(f"{name}={text} {rule}") from None
+            raise BadUsage(f"{name}={text} {rule}: {error}".removesuffix(": ")) from None
     return time_text(max(1, time.time_ns() // 1_000_000 - duration_ms(name, text)))
 
 

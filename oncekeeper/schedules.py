@@ -23,20 +23,21 @@ All times are in milliseconds of the epoch.
 
 from __future__ import annotations
 
-import re
 import warnings
 import zoneinfo
 from bisect import bisect_right
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
 from cronsim import CronSim, CronSimError
 
 from oncekeeper.errors import InvalidSchedule
 from oncekeeper.message.times import duration_ms, duration_text
+from oncekeeper.text.cron_lines import FIELDS, StepMistake, plain_line, step_mistake
 from oncekeeper.text.cutting import quoted
 
 CATCH_UPS: Final = ("none", "latest", "all")
@@ -52,16 +53,6 @@ _ZONE_CHARS_MAX: Final = 64
 _EVERY: Final = "every "
 _CLOCK: Final = "clock "
 _WHEN_CHARS_MAX: Final = 200
-_SHORTHANDS: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
-_DAYS: Final = frozenset(str(day) for day in range(1, 32))
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,30 +247,21 @@ def every(interval: str | float | timedelta) -> Every:
 def parse(when: str, zone: str = "") -> Timing:
     """Parses the text of a schedule: ``every 10s``, or a cron line in ``zone`` (UTC if empty).
 
-    Raises InvalidSchedule if the line or the zone is wrong, or if the line never fires.
+    Raises InvalidSchedule if the line or the zone is wrong, or if the line never fires. Stored schedules are read
+    with this function, so it must accept all that a release has accepted. ``check_new`` has the stricter rules.
     """
     if len(when) > _WHEN_CHARS_MAX:
         raise InvalidSchedule("schedule", f"has {len(when)} characters, the most is {_WHEN_CHARS_MAX}")
-    if when.startswith(_EVERY):
+    if when.lstrip().lower().startswith(_EVERY):
         if zone:
             raise InvalidSchedule("tz", f"{when!r} goes by real time and knows no zone: leave tz out")
-        return every(when.removeprefix(_EVERY))
+        return every(when.lstrip()[len(_EVERY) :])
     rules = _CLOCK if when.startswith(_CLOCK) else ""
-    line = when.removeprefix(rules)
-    line = _SHORTHANDS.get(line.strip().lower(), line)
-    if len(line.split()) in (6, 7):
-        raise InvalidSchedule(
-            "schedule",
-            f"{quoted(when)} must be a cron line of five fields: leave out seconds at its beginning, and a year or "
-            "a command at its end. For seconds, use an interval such as every 10s",
-        )
-    if len(line.split()) != 5:
-        raise InvalidSchedule(
-            "schedule",
-            f"{quoted(when)} must be a cron line of five fields (minute, hour, day of month, month, day of week), "
-            "or an interval such as every 10s",
-        )
-    cron = Cron(rules + _in_plain_form(*line.split()), _zone(zone))
+    try:
+        line = plain_line(when.removeprefix(rules))
+    except ValueError as error:
+        raise InvalidSchedule("schedule", f"{quoted(when)} {error}") from None
+    cron = Cron(rules + line, _zone(zone))
     try:
         first = cron.after(0)
     except CronSimError as error:
@@ -290,17 +272,34 @@ def parse(when: str, zone: str = "") -> Timing:
 
 
 def check(when: object, zone: object = "", catch_up: object = "latest") -> tuple[str, str, str]:
-    """Returns schedule, time zone and catch_up as texts. Raises InvalidSchedule if they are wrong."""
+    """Returns schedule, time zone and catch_up of a handler as they are stored. Raises InvalidSchedule.
+
+    A misleading step gets only a warning. An error would stop an application that has run with this line until an
+    upgrade, and every program that imports it."""
+    checked = _checked(when, zone, catch_up)
+    if misleading := misleading_step(checked[0]):
+        warnings.warn(misleading, stacklevel=2)
+    return checked
+
+
+def check_new(when: str, zone: str, catch_up: str, stored: str) -> tuple[str, str, str]:
+    """Like ``check``, for a schedule that is put by hand. It refuses a step that cannot mean what it says, unless
+    the schedule has this line already (``stored``)."""
+    checked = _checked(when, zone, catch_up)
+    if checked[0] != stored and (mistake := _step_mistake(checked[0])) and mistake.is_impossible:
+        raise InvalidSchedule("schedule", f"{when!r} {mistake.text}")
+    return checked
+
+
+def _checked(when: object, zone: object, catch_up: object) -> tuple[str, str, str]:
     if not isinstance(when, (str, Every)):
         raise InvalidSchedule("schedule", f'must be a cron line or every("10s"), not {when!r}')
     if not isinstance(zone, str):
         raise InvalidSchedule("tz", f"must be the name of a time zone such as Europe/Berlin, not {zone!r}")
     if catch_up not in CATCH_UPS:
         raise InvalidSchedule("catch_up", f"must be one of {', '.join(CATCH_UPS)}, not {catch_up!r}")
-    line = str(parse(str(when), zone))
-    if misleading := misleading_step(line):
-        warnings.warn(misleading, stacklevel=2)
-    return line, zone, str(catch_up)
+    timing = parse(str(when), zone)
+    return str(timing), timing.zone.key if zone and isinstance(timing, Cron) else "", str(catch_up)
 
 
 def check_overlap(overlap: object, catch_up: str) -> str:
@@ -316,40 +315,47 @@ def check_overlap(overlap: object, catch_up: str) -> str:
     return str(overlap)
 
 
-def misleading_step(line: str) -> str:
-    """Returns a warning if a cron line has a step that is longer than its field, as in ``*/90``; otherwise ""."""
-    fields = line.removeprefix(_CLOCK).split()
-    for field, (unit, count, whole) in zip(fields, (("m", 60, "hour"), ("h", 24, "day")), strict=False):
-        step = field.removeprefix("*/")
-        if step.isascii() and step.isdigit() and int(step) > count:
-            return (
-                f"the schedule {line!r} does not fire every {step}{unit}: cron counts anew in each {whole}, so "
-                f'{field} means 0. For an interval, write every("{step}{unit}") or --every {step}{unit}'
-            )
-    return ""
+def misleading_step(when: str) -> str:
+    """Returns a warning if a cron line has a step that does not do what it says, as ``*/90`` and ``*/45`` do not;
+    otherwise "". Raises InvalidSchedule."""
+    mistake = _step_mistake(when)
+    return f"the schedule {when!r} {mistake.text}" if mistake else ""
 
 
-def _in_plain_form(minute: str, hour: str, day: str, month: str, weekday: str) -> str:
-    """Returns the line as cronsim reads it. The ledger stores this form, so nodes of every release can read it."""
-    day, weekday = ("*" if field == "?" else field for field in (day, weekday))
-    # Sunday is 0 and 7. At the end of a range it must be 7.
-    weekday = re.sub(r"(?i)\b(mon|tue|wed|thu|fri|sat|[1-6])-(sun|0)\b", r"\1-7", weekday)
-    return " ".join((minute, hour, day, month, weekday))
+def _step_mistake(when: str) -> StepMistake | None:
+    timing = parse(when)
+    mistake = step_mistake(timing.line.removeprefix(_CLOCK)) if isinstance(timing, Cron) else None
+    # The adapter for Celery writes such lines, and shortens the minutes 0,25,50 to */25 by itself.
+    return None if mistake and when.startswith(_CLOCK) and not mistake.is_impossible else mistake
 
 
 def _zone(name: str) -> zoneinfo.ZoneInfo:
     if len(name) <= _ZONE_CHARS_MAX:
-        try:
+        # The errors: it is unknown; it is not a possible name; it is the name of a folder of zones.
+        with suppress(zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
             return zoneinfo.ZoneInfo(name or "UTC")
-        except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
-            pass  # unknown; not a possible name; the name of a folder of zones
+        if meant := _zones_by_small_name().get("_".join(name.lower().split())):
+            return zoneinfo.ZoneInfo(meant)
     raise InvalidSchedule(
         "tz", f"{quoted(name)} is no known time zone; names are such as Europe/Berlin or UTC"
     )
 
 
-def _said(when: str, error: CronSimError) -> str:
-    fields = when.split()
-    if str(error) == "Bad day-of-month" and fields[2] in _DAYS:
-        return "never fires: none of its months has such a day"
-    return str(error)[:1].lower() + str(error)[1:]
+@cache
+def _zones_by_small_name() -> dict[str, str]:
+    return {name.lower(): name for name in zoneinfo.available_timezones()}
+
+
+def _said(line: str, error: CronSimError) -> str:
+    said = str(error)[:1].lower() + str(error)[1:]
+    for field, text in zip(FIELDS, line.split(), strict=True):
+        if said == f"bad {field.name}":
+            if field.name == "day-of-month":
+                with suppress(CronSimError):
+                    CronSim(f"* * {text} * *", _EPOCH)
+                    return "never fires: none of its months has such a day"
+            return (
+                f"{said} {text!r}: write numbers from {field.low} to {field.high}{field.words and ' or names'}, "
+                "lists (1,5), rising ranges (1-5), or steps (*/2)"
+            )
+    return said

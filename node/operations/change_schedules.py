@@ -200,8 +200,10 @@ def _declared_in_code(name: str) -> ApiError:
 
 async def _timetable(node: NodeApi, name: str, wanted: WantedSchedule) -> Timetable:
     """Checks all that a schedule needs. Raises ApiError 400 that names the wrong field."""
+    known = node.ledger.schedules.get(name)
+    stored = "" if known is None else known.timetable.when
     try:
-        line, zone, catch_up = schedules.check(wanted.schedule, wanted.tz, wanted.catch_up)
+        line, zone, catch_up = schedules.check_new(wanted.schedule, wanted.tz, wanted.catch_up, stored)
         schedules.check_overlap(wanted.overlap, catch_up)
     except InvalidSchedule as error:
         raise ApiError(400, str(error), error.field) from None

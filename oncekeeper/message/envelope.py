@@ -33,6 +33,7 @@ from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.nesting import DEPTH_MAX, DEPTH_RULE, is_too_deep
 from oncekeeper.text.cutting import cut, quoted
+from oncekeeper.text.moments import TIME_RULE, read_moment
 
 BODY_BYTES_MAX = 16 << 20
 SMALL_BODY_BYTES = 256 << 10
@@ -227,11 +228,9 @@ def parse_time(text: str | None, field: str) -> int:
     if text is None:
         return 0
     try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        raise InvalidTask(
-            field, f"must be an ISO 8601 time such as 2026-01-31T12:00:00Z, not {quoted(text)}"
-        ) from None
+        time = read_moment(text)
+    except ValueError as error:
+        raise InvalidTask(field, f"{TIME_RULE}, not {quoted(text)}: {error}".removesuffix(": ")) from None
     if time.tzinfo is None:
         raise InvalidTask(field, f"must name its time zone (a Z at the end for UTC), not {quoted(text)}")
     # Compare in UTC. In a western time zone, the last hours of 9999 are in the year 10000 of UTC, which time_text()

@@ -55,6 +55,7 @@ async def test_a_schedule_is_put_shown_paused_and_deleted(node: FakeNode, call: 
     [
         ({"schedule": "0 0 30 2 *"}, "schedule", "never fires"),
         ({"schedule": "now and then"}, "schedule", "five fields"),
+        ({"schedule": "*/90 * * * *"}, "schedule", "does not fire every 90m"),
         ({"tz": "Mars/Base"}, "tz", "no known time zone"),
         ({"schedule": "every 5s", "tz": "UTC"}, "tz", "knows no zone"),
         ({"catch_up": "some"}, "catch_up", "must be one of none, latest, all"),
@@ -160,6 +161,17 @@ async def test_a_change_with_an_old_revision_is_refused(node: FakeNode, call: Ca
     assert node.ledger.schedules["tick"].timetable.when == "0 * * * *"
     assert (await call.ask("DELETE", f"/v1/schedules/tick?revision={second}")).status == 200
     assert (await put(second)).body["error"] == "schedule tick was deleted meanwhile"
+
+
+async def test_a_stored_line_that_is_refused_for_new_schedules_fires_and_can_be_put_again(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wanted = {**EVERY_MINUTE, "schedule": "*/90 * * * *"}
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("oncekeeper.schedules.step_mistake", lambda line: None)
+        assert (await call.ask("PUT", "/v1/schedules/tick", json=wanted)).status == 200
+    again = await call.ask("PUT", "/v1/schedules/tick", json=wanted | {"body": {"order": 6}})
+    assert (again.status, again.body["body"], again.body["next"][-11:]) == (200, {"order": 6}, ":00:00.000Z")
 
 
 async def test_the_next_times_are_told_before_there_is_a_schedule(call: Caller) -> None:

@@ -143,6 +143,9 @@ def test_missed_firings_are_counted_without_stepping_through_them(when: str, spa
     [
         ("0 0 30 2 *", "", "schedule", "never fires: none of its months has such a day"),
         ("0 0 31 4,6 *", "", "schedule", "never fires: none of its months has such a day"),
+        ("0 0 30,31 2 *", "", "schedule", "never fires: none of its months has such a day"),
+        ("0 9, * * * *", "", "schedule", "ends with a comma"),
+        ("0 22-6 * * *", "", "schedule", "rising ranges"),
         ("* * */20 * 1L", "", "schedule", "never fires: no day of fifty years fits it"),
         ("61 * * * *", "", "schedule", "bad minute"),
         ("0 0 32 * *", "", "schedule", "bad day-of-month"),
@@ -179,6 +182,9 @@ def test_what_cannot_work_is_refused_with_field_and_rule(when: str, zone: str, f
         ("0 9 * * Mon-Sun", "0 9 * * Mon-7"),
         ("0 9 * * 1,5-0", "0 9 * * 1,5-7"),
         ("0 9 * * sun-sun", "0 9 * * sun-sun"),
+        ("0 9 * * mon, wed", "0 9 * * mon,wed"),
+        ("0 9 - 17 * Sept Monday\u2013Friday", "0 9-17 * Sep Mon-Fri"),
+        (" Every 1H30M", "every 90m"),
     ],
 )
 def test_usual_spellings_are_stored_in_a_form_that_every_release_reads(typed, stored):
