@@ -22,6 +22,7 @@ from oncekeeper.text.words import span_text
 queue_app = Typer(no_args_is_help=True)
 NameArgument = Annotated[str, Argument(metavar="NAME", autocompletion=completion.queues)]
 NewOption = Annotated[bool, Option("--new", help="Accept a queue that the cluster does not know yet.")]
+QuietOption = Annotated[bool, Option("--new", help="Do not warn if the cluster does not know the queue yet.")]
 LIMITS = ("rate", "concurrency", "weight", "reserved")
 
 
@@ -127,7 +128,7 @@ def _megabytes(memory_bytes: int | None) -> float | None:
 
 @queue_app.command("pause")
 def pause(
-    name: NameArgument, new: NewOption = False, cluster: ClusterOption = None, json: JsonOption = False
+    name: NameArgument, new: QuietOption = False, cluster: ClusterOption = None, json: JsonOption = False
 ) -> None:
     """Start no more tasks of a queue. Running tasks continue."""
     _switch("pause", name, new, cluster, json)
@@ -135,15 +136,15 @@ def pause(
 
 @queue_app.command("resume")
 def resume(
-    name: NameArgument, new: NewOption = False, cluster: ClusterOption = None, json: JsonOption = False
+    name: NameArgument, new: QuietOption = False, cluster: ClusterOption = None, json: JsonOption = False
 ) -> None:
     """Start the tasks of a paused queue again."""
     _switch("resume", name, new, cluster, json)
 
 
 def _switch(verb: str, name: str, is_new: bool, cluster: str | None, json: bool) -> None:
-    """Nodes accept every name, because a queue may be paused before its first task. So a name that looks like a
-    typing error is refused here. Otherwise the queue that the user meant would stay as it is."""
+    """Accepts every name, because a queue may be paused before its first task. Warns of an unknown one: after a
+    typing error, the queue that the user meant stays as it is."""
     api = connect(cluster)
     known: list[str] = []
     with suppress(CliError):  # a pause may be urgent, and must not depend on this list
@@ -156,11 +157,8 @@ def _switch(verb: str, name: str, is_new: bool, cluster: str | None, json: bool)
     if known and name not in known:
         # "shard-2" is no typing error for "shard-1".
         others = [each for each in known if re.sub(r"\d", "", each) != re.sub(r"\d", "", name)]
-        if question := did_you_mean(name, others):
-            raise CliError(
-                f"there is no queue {name}; {question} Nothing was changed. If it is new, add --new"
-            )
-        note(f"warning: no handler or task has the queue {name} yet; there are {listed(known, 20)}")
+        hint = did_you_mean(name, others) or f"there are {listed(known, 20)}"
+        note(f"warning: no handler or task has the queue {name} yet; {hint}")
     tell(api.act(f"/v1/queues/{quoted(name)}/{verb}"), json, f"queue {name} is {verb}d")
 
 

@@ -100,13 +100,23 @@ def test_a_wait_that_ends_early_never_says_that_nothing_was_stored(node, capsys,
 
 
 @pytest.mark.parametrize(
-    ("typed", "code"), [("defualt", 1), ("defualt --new", 0), ("mail", 0), ("shard-2", 0)]
+    ("typed", "hint"),
+    [
+        ("defaults", "did you mean default?"),
+        ("defaults --new", ""),
+        ("default", ""),
+        ("mail", "there are default, shard-1"),
+        ("shard-2", "there are default, shard-1"),
+    ],
 )
 @pytest.mark.parametrize("verb", ["pause", "resume"])
-def test_a_mistyped_queue_is_refused_and_a_new_one_is_not(node, verb, typed, code):
+def test_an_unknown_queue_is_switched_with_a_warning(node, capsys, verb, typed, hint):
     node.answers[f"POST /v1/queues/{typed.split()[0]}/{verb}"] = (200, {})
-    assert run(["queue", verb, *typed.split()]) == code
-    assert sum(asked.method == "POST" for asked in node.asked) == 1 - code
+    assert run(["queue", verb, *typed.split()]) == 0
+    assert sum(asked.method == "POST" for asked in node.asked) == 1
+    assert capsys.readouterr().err == (
+        hint and f"warning: no handler or task has the queue {typed} yet; {hint}\n"
+    )
 
 
 @pytest.mark.parametrize("word", ["in doubt", "in-doubt", "suspect"])
