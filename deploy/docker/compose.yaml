@@ -19,6 +19,7 @@ services:
     image: letters
     command: [oncekeeper, worker, "letters:app", --threads, "8", --cpu-workers, "1", --drain, "3600"]
     scale: 0 # write your number here, or each `up` without --scale stops the workers
+    user: nobody # as the nodes' user, it could store tasks through their shared writer, without a token
     env_file: [{path: worker.env, required: false}]
     network_mode: service:oncekeeper # nodes listen only inside their container
     depends_on:

@@ -192,6 +192,11 @@ def test_nobody_kills_a_worker_that_still_drains() -> None:
     assert min(patience_s) >= int(command[command.index("--drain") + 1]) + 30
 
 
+def test_the_shared_writer_does_not_take_a_worker_for_the_nodes_user() -> None:
+    services = yaml.safe_load(COMPOSE.read_text())["services"]
+    assert (services["oncekeeper"].get("user"), services["worker"]["user"]) == (None, "nobody")
+
+
 def test_the_image_has_the_user_of_the_pods_and_all_folders_of_the_package() -> None:
     pod = stateful_set()["spec"]["template"]["spec"]["securityContext"]
     assert re.findall(r"^USER (\d+)$", DOCKERFILE.read_text(), re.M) == [str(pod["runAsUser"])]
