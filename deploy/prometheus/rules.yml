@@ -3,6 +3,27 @@
 groups:
   - name: oncekeeper
     rules:
+      # increase() does not count the first value of a series. So the whole value counts if the series has appeared within these ten
+      # minutes (the node was scraped more often than it), or if its node has started within them.
+      - record: oncekeeper:attempts:increase10m
+        expr: |
+          oncekeeper_attempts_total > 0 and count_over_time(oncekeeper_attempts_total[10m])
+            < on (cluster, node) group_left () max by (cluster, node) (count_over_time(oncekeeper_ledger_tasks[10m]))
+          or oncekeeper_attempts_total > 0 and on (cluster, node) time() - oncekeeper_start_time_seconds < 600
+          or increase(oncekeeper_attempts_total[10m])
+      - record: oncekeeper:killed_at_ttr:increase10m
+        expr: |
+          oncekeeper_killed_at_ttr_total > 0 and count_over_time(oncekeeper_killed_at_ttr_total[10m])
+            < on (cluster, node) group_left () max by (cluster, node) (count_over_time(oncekeeper_ledger_tasks[10m]))
+          or oncekeeper_killed_at_ttr_total > 0 and on (cluster, node) time() - oncekeeper_start_time_seconds < 600
+          or increase(oncekeeper_killed_at_ttr_total[10m])
+      - alert: OncekeeperNotScraped
+        expr: absent(up{job="oncekeeper"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has found no node, so no other alert can fire"
+          runbook: docs/operate/monitoring.md#prometheus
       - alert: OncekeeperNoQuorum
         expr: |
           sum by (cluster) (up{job="oncekeeper"}) == 0
@@ -62,8 +83,7 @@ groups:
       - alert: OncekeeperBacklogGrows
         expr: |
           sum by (cluster) (oncekeeper_tasks_waiting) > 1000
-          and sum by (cluster) (oncekeeper_tasks_waiting)
-            / clamp_min(sum by (cluster) (rate(oncekeeper_attempts_total{ending=~"done|dead"}[10m])), 0.001) > 3600
+          unless sum by (cluster) (oncekeeper_tasks_waiting) <= 6 * sum by (cluster) (oncekeeper:attempts:increase10m{ending=~"done|dead"})
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -108,23 +128,23 @@ groups:
           summary: "{{ $labels.cluster }}: one delayed task in a hundred starts {{ $value | humanizeDuration }} late"
           runbook: docs/operate/runbook.md#tasks-wait-too-long
       - alert: OncekeeperDeadLetters
-        expr: sum by (cluster, queue, handler) (increase(oncekeeper_attempts_total{ending="dead"}[10m])) > 0.5
+        expr: sum by (cluster, queue, handler) (oncekeeper:attempts:increase10m{ending="dead"}) > 0.5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.handler }} gave up {{ $value | printf \"%.0f\" }} tasks in 10 minutes"
           runbook: docs/operate/runbook.md#dead-letters
       - alert: OncekeeperFailureRate
         expr: |
-          sum by (cluster, handler) (rate(oncekeeper_attempts_total{ending=~"retry|dead"}[10m]))
-            / sum by (cluster, handler) (rate(oncekeeper_attempts_total{ending=~"done|retry|dead"}[10m])) > 0.05
-          and sum by (cluster, handler) (increase(oncekeeper_attempts_total{ending=~"retry|dead"}[10m])) > 20
+          sum by (cluster, handler) (oncekeeper:attempts:increase10m{ending=~"retry|dead"})
+            / sum by (cluster, handler) (oncekeeper:attempts:increase10m{ending=~"done|retry|dead"}) > 0.05
+          and sum by (cluster, handler) (oncekeeper:attempts:increase10m{ending=~"retry|dead"}) > 20
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value | humanizePercentage }} of {{ $labels.handler }} fail"
           runbook: docs/operate/runbook.md#dead-letters
       - alert: OncekeeperKilledAtTtr
-        expr: sum by (cluster, handler) (increase(oncekeeper_killed_at_ttr_total[10m])) > 0.5
+        expr: sum by (cluster, handler) (oncekeeper:killed_at_ttr:increase10m) > 0.5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.handler }} was killed at its time-to-run {{ $value | printf \"%.0f\" }} times"
@@ -137,7 +157,14 @@ groups:
           summary: "{{ $labels.cluster }}: history of {{ $labels.node }} has waited for PostgreSQL for {{ $value | humanizeDuration }}"
           runbook: docs/operate/history.md#while-postgresql-is-away
       - alert: OncekeeperScheduleMissed
-        expr: max by (cluster, schedule) (increase(oncekeeper_schedule_missed_total[1h])) > 0.5
+        # Firings are mostly missed while all nodes are down. So compare with the last value before that, or with 0 for a new schedule.
+        expr: |
+          max by (cluster, schedule) (increase(oncekeeper_schedule_missed_total[1h])) > 0.5
+          or max by (cluster, schedule) (oncekeeper_schedule_missed_total)
+            > max by (cluster, schedule) (last_over_time(oncekeeper_schedule_missed_total[1w] offset 1h))
+          or max by (cluster, schedule) (oncekeeper_schedule_missed_total) > 0
+            and on (cluster) oncekeeper_start_time_seconds offset 1h
+            unless on (cluster, schedule) last_over_time(oncekeeper_schedule_missed_total[1w] offset 1h)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }}: schedule {{ $labels.schedule }} missed a firing"

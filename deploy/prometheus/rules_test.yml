@@ -275,3 +275,101 @@ tests:
             exp_annotations:
               summary: "c: the certificate of n1 ends in 10d 0h 0m 0s"
               runbook: docs/operate/security.md#how-to-renew-and-change
+  - name: a series that appears with its value counts with all of it
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_ledger_tasks{cluster="c",node="n1",state="dead"}', values: '0x40'}
+      - {series: 'oncekeeper_attempts_total{cluster="c",node="n1",queue="q",handler="h",ending="dead"}', values: '_x4 30x35'}
+      - {series: 'oncekeeper_killed_at_ttr_total{cluster="c",node="n1",handler="h"}', values: '_x4 2x35'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncekeeperDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, queue: q, handler: h}
+            exp_annotations:
+              summary: "c: h gave up 30 tasks in 10 minutes"
+              runbook: docs/operate/runbook.md#dead-letters
+      - eval_time: 5m
+        alertname: OncekeeperKilledAtTtr
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, handler: h}
+            exp_annotations:
+              summary: "c: h was killed at its time-to-run 2 times"
+              runbook: docs/operate/runbook.md#tasks-killed-at-their-time-to-run
+      - eval_time: 11m
+        alertname: OncekeeperFailureRate
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, handler: h}
+            exp_annotations:
+              summary: "c: 100% of h fail"
+              runbook: docs/operate/runbook.md#dead-letters
+      - {eval_time: 16m, alertname: OncekeeperDeadLetters, exp_alerts: []}
+  - name: old dead letters are not told when Prometheus starts, but as many new ones after a restart of the node are
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_ledger_tasks{cluster="c",node="n1",state="dead"}', values: '20x40'}
+      - {series: 'oncekeeper_attempts_total{cluster="c",node="n1",queue="q",handler="h",ending="dead"}', values: '20x40'}
+      - {series: 'oncekeeper_start_time_seconds{cluster="c",node="n1"}', values: '-86400x19 1190x20'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: OncekeeperDeadLetters, exp_alerts: []}
+      - eval_time: 21m
+        alertname: OncekeeperDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, queue: q, handler: h}
+            exp_annotations:
+              summary: "c: h gave up 20 tasks in 10 minutes"
+              runbook: docs/operate/runbook.md#dead-letters
+      - {eval_time: 32m, alertname: OncekeeperDeadLetters, exp_alerts: []}
+  - name: a backlog is told although no worker has ever declared a handler
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_tasks_waiting{cluster="c",node="n1"}', values: '5000x20'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: OncekeeperBacklogGrows
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: "c: 5k tasks wait; at this pace for more than an hour"
+              runbook: docs/operate/runbook.md#tasks-wait-too-long
+  - name: firings that were missed while all nodes were down for hours
+    interval: 5m
+    input_series:
+      - {series: 'oncekeeper_schedule_missed_total{cluster="c",node="n1",schedule="morning"}', values: '3x5 _x30 4x20'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
+      - eval_time: 185m
+        alertname: OncekeeperScheduleMissed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, schedule: morning}
+            exp_annotations:
+              summary: "c: schedule morning missed a firing"
+              runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+      - {eval_time: 250m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
+  - name: a new schedule that has missed a firing before its first scrape
+    interval: 5m
+    input_series:
+      - {series: 'oncekeeper_start_time_seconds{cluster="c",node="n1"}', values: '0x40'}
+      - {series: 'oncekeeper_schedule_missed_total{cluster="c",node="n1",schedule="new"}', values: '_x15 1x20'}
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: OncekeeperScheduleMissed
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, schedule: new}
+            exp_annotations:
+              summary: "c: schedule new missed a firing"
+              runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
+      - {eval_time: 150m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
+  - name: Prometheus finds no node
+    interval: 1m
+    input_series:
+      - {series: 'up{job="oncekeeper",cluster="c",node="n1"}', values: '1x5 stale'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: OncekeeperNotScraped, exp_alerts: []}
+      - eval_time: 12m
+        alertname: OncekeeperNotScraped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: oncekeeper}
+            exp_annotations:
+              summary: "Prometheus has found no node, so no other alert can fire"
+              runbook: docs/operate/monitoring.md#prometheus
