@@ -16,6 +16,10 @@ WAITING := -n $(shell echo $$(($(CORES) < 4 ? 2 * $(CORES) : 8)))
 # Python may keep what it has compiled, also in containers that forbid it. Tests start some thousand processes, and each
 # would spend most of its first second on compiling our modules.
 export PYTHONDONTWRITEBYTECODE :=
+# Tests that build a handler in Go use what was compiled for Toxiproxy (tools/get.sh).
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/oncekeeper
+export GOCACHE := $(CACHE)/go/built
+export UV_CACHE_DIR ?= $(CACHE)/uv
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test lint unit property contract cluster kafka-tests smoke simulate chaos nightly bench \
@@ -29,7 +33,7 @@ demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: 
 
 # No clock matters to mypy, mkdocs and the simulation, so they take what the tests leave: real nodes and brokers often wait.
 # For this, `nice` is not enough: Linux first shares the processors among sessions (autogroup), and each node has its own.
-test: $(STAMP) ## all that CI runs: the nine commands below
+test: all-programs ## all that CI runs: the nine commands below
 	@mkdir -p build
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
 	  $(MAKE) -s mypy docs simulate simulation-tests > build/beside.txt 2>&1 & beside=$$!; \
@@ -89,14 +93,20 @@ celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of cha
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/chaos
 
-# Programs of other people that tests need; as root, some are installed. On a new machine this takes minutes, so it
-# must not happen within a test, which has only five.
-get-%: $(STAMP)
-	@tools/$@ >/dev/null
+# Programs of other people that tests need. On a new machine they take minutes, so they must not be fetched within a
+# test, which has only five.
+.PHONY: all-programs
+all-programs:
+	@tools/check-machine $(PYTHON)
+	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(addprefix get-,toxiproxy chromium kafka promtool postgres pgbouncer redis axe)
+
+get-celery-source: $(STAMP)
+get-%:
+	@PYTHON=$(PYTHON) tools/$@ >/dev/null
 
 .PHONY: get-oldest-kafka
 get-oldest-kafka:
-	@tools/get-kafka oldest >/dev/null
+	@PYTHON=$(PYTHON) tools/get-kafka oldest >/dev/null
 
 # So many fit into the time that the tests leave. `make nightly` runs 10,000 others.
 SEEDS ?= 280
@@ -108,32 +118,10 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 	@mkdir -p build
 	$(BIN)/oncekeeper chaos run all --report $(CHAOS_REPORT)
 
-NIGHTLY ?= build/nightly
-ON_OLDEST_KAFKA := $(patsubst %,tests/kafka/test_kafka_%.py,contract delayed_contract group opening \
-  rights rights_contract rights_delayed)
-nightly: $(STAMP) get-haproxy get-kafka get-oldest-kafka get-postgres ## three hours: many seeds, every planted bug, all faults, the long tests, fuzzing
-	@mkdir -p $(NIGHTLY)
-	$(BIN)/oncekeeper simulate --seed $$(date +%Y%m%d)00000 --seeds 10000 --quiet
-	$(BIN)/oncekeeper simulate --nodes 5 --seeds 1000 --quiet
-	$(BIN)/oncekeeper simulate --long-lives --seeds 500 --quiet
-	$(BIN)/oncekeeper simulate --workers 3 --seeds 1000 --quiet
-	$(BIN)/oncekeeper simulate --workers 1000 --seeds 6 --jobs 1
-	$(BIN)/oncekeeper simulate --values --seeds 300 --quiet
-	$(BIN)/oncekeeper simulate --fault "a line is half stored" --seeds 100 --quiet
-	$(BIN)/oncekeeper simulate --limits --seeds 300 --quiet
-	$(BIN)/oncekeeper simulate --limits --long-lives --fault "a queue stays paused" --seeds 50 --quiet
-	$(BIN)/coverage run --data-file=$(NIGHTLY)/coverage --branch --include='dedup/*,node/*,raft/*,worker/*' \
-	  $(BIN)/oncekeeper simulate --seeds 500 --jobs 1 --quiet
-	$(BIN)/coverage report --data-file=$(NIGHTLY)/coverage --show-missing --skip-covered > $(NIGHTLY)/reached.txt
-	$(BIN)/oncekeeper simulate --plants --seeds 200 > $(NIGHTLY)/plants.txt
-	$(MAKE) chaos CHAOS_REPORT=$(NIGHTLY)/chaos-$$(date +%Y%m%d-%H%M%S)
-	$(BIN)/python -m pytest -q -m nightly tests
-	ONCE_TEST_NEW_EXAMPLES=1 $(MAKE) unit property
-	ONCE_TEST_KAFKA=oldest $(BIN)/python -m pytest -q -m "" $(ON_OLDEST_KAFKA)
-	$(BIN)/python -m tests.applications --seed $$(date +%Y%m%d)00000 --minutes 60 --searches 300
-	$(MAKE) postgres-tests
-	$(MAKE) celery-canvas
-	$(MAKE) fuzz
+# tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
+nightly: all-programs ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
+	@$(MAKE) -s $(STAMP) get-compose get-haproxy get-oldest-kafka
+	@$(BIN)/python -m tests.nightly $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs
 	$(BIN)/oncekeeper bench
@@ -157,11 +145,7 @@ venv: $(STAMP) ## only installs everything into .venv
 # Editors and type checkers do not see an editable install, but they do follow a path: $(VENV)/src has our package alone.
 # Python follows it, too, so the finder of the editable install goes: each process would spend 20 ms on loading it.
 $(STAMP): pyproject.toml requirements.lock
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "Oncekeeper needs Python 3.11 or newer; $(PYTHON) is $$($(PYTHON) --version 2>&1)." \
-	         "Name another one: make PYTHON=python3.12" >&2; exit 1; }
-	@$(PYTHON) -c 'import ensurepip, venv' || \
-	  { echo "$(PYTHON) cannot make virtual environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
+	@tools/check-machine $(PYTHON) demo
 	$(PYTHON) -m venv --clear $(VENV)
 	@awk '/^[a-z]/ {found = /^(setuptools|uv)==/} found' requirements.lock > $(VENV)/tools.txt
 	$(PIP) install --require-hashes -r $(VENV)/tools.txt

@@ -34,10 +34,5 @@ jobs:
         with:
           distribution: temurin
           java-version: "17"
-      - uses: actions/cache@v4
-        with:
-          path: ~/.cache/oncekeeper
-          key: tools-${{ hashFiles('tools/*') }}
       # The runner has Maven, Node.js, Chrome and a C compiler.
-      - run: sudo apt-get update && sudo apt-get install --no-install-recommends --yes pgbouncer postgresql
       - run: make ${{ github.event_name == 'schedule' && 'nightly' || 'test' }} PYTHON=python

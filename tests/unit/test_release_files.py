@@ -33,9 +33,3 @@ def test_the_workflow_calls_targets_of_the_makefile_on_each_promised_python() ->
     assert 'python: ["3.11", "3.12", "3.13", "3.14"]' in workflow
     (targets,) = re.findall(r"run: make .* && '(\w+)' \|\| '(\w+)'", workflow)
     assert {"nightly", "test"} == set(targets) <= set(re.findall(r"(?m)^(\w+):", text("Makefile")))
-
-
-def test_the_readme_names_what_the_tests_need() -> None:
-    needs = text("README.md").partition("`make test` also needs")[2].partition("\n\n")[0]
-    tools = "Go", "Java", "Maven", "Node.js", "Chromium", "PostgreSQL", "PgBouncer", "apt-get"
-    assert [tool for tool in tools if tool not in needs] == []

@@ -1,0 +1,59 @@
+"""The tools around the tests: what a new machine is told, and how `make nightly` goes on."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+from tests.nightly.parts import ROOT
+from tests.nightly.runner import run_parts, state_of
+
+
+def test_a_bare_machine_hears_at_once_of_all_that_it_lacks_and_the_readme_names_it(tmp_path):
+    for name in ("dirname", "id", "grep", "ls", "sort", "mkdir"):
+        (tmp_path / name).symlink_to(shutil.which(name))
+
+    def check(*arguments):
+        variables = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
+        command = [ROOT / "tools" / "check-machine", *arguments]
+        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    told = check("python3")
+    assert told.returncode == 2
+    needs = (ROOT / "README.md").read_text("utf-8").partition("You need")[2].partition("\n## ")[0]
+    for name in ("Python 3.11", "git", "openssl", "Java 17", "npm", "Chromium", "Redis", "promtool"):
+        assert name in told.stderr
+        assert name in needs
+    assert all(f"\n- {name}," in told.stderr for name in ("cc", "go", "mvn"))
+    assert check(sys.executable, "demo").returncode == 0
+
+
+def test_nightly_goes_on_after_a_failure_and_later_runs_only_what_has_not_passed(tmp_path, capsys):
+    parts = {
+        "first": "echo first >> ran",
+        "tests/second": "echo second >> ran; echo the reason; test -f mended",
+        "third": "echo third >> ran",
+    }
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=1) == ["tests/second"]
+    assert "\n    the reason\n" in capsys.readouterr().out
+    (tmp_path / "mended").touch()
+    assert run_parts(parts, tmp_path / "results", tmp_path, jobs=2) == []
+    assert (tmp_path / "ran").read_text().split() == ["first", "second", "third", "second"]
+
+
+def test_what_has_passed_does_not_count_for_changed_code(tmp_path):
+    def commit():
+        subprocess.run(["git", "add", "--all"], cwd=tmp_path, check=True)
+        author = ["-c", "user.name=tests", "-c", "user.email=tests@example.org"]
+        subprocess.run(["git", *author, "commit", "-qm", "Change"], cwd=tmp_path, check=True)
+
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    (tmp_path / "old.py").write_text("1")
+    commit()
+    states = [state_of(tmp_path)]
+    for name, text in (("old.py", "2"), ("new.py", "1"), ("new.py", "2")):
+        (tmp_path / name).write_text(text)
+        states.append(state_of(tmp_path))
+    commit()
+    assert len({*states, state_of(tmp_path), state_of(tmp_path)}) == 5
