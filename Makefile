@@ -21,6 +21,10 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/oncekeeper
 export GOCACHE := $(CACHE)/go/built
 export UV_CACHE_DIR ?= $(CACHE)/uv
 
+# Programs of other people that tests need. On a new machine they take minutes, so they must not be fetched within a
+# test, which has only five.
+PROGRAMS := $(addprefix get-,toxiproxy chromium kafka promtool postgres pgbouncer redis axe)
+
 .DEFAULT_GOAL := help
 .PHONY: help demo test lint unit property contract cluster kafka-tests smoke simulate chaos nightly bench \
   kafka console docs fuzz venv lock test-newest clean
@@ -31,19 +35,22 @@ help: ## lists these commands
 demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: on a Kafka broker
 	$(BIN)/oncekeeper demo $(if $(LOG),--log $(LOG))
 
-# No clock matters to mypy, mkdocs and the simulation, so they take what the tests leave: real nodes and brokers often wait.
+# No clock matters to the simulation, so it takes what the tests leave: real nodes and brokers often wait.
 # For this, `nice` is not enough: Linux first shares the processors among sessions (autogroup), and each node has its own.
-test: all-programs ## all that CI runs: the nine commands below
-	@mkdir -p build
+test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
+	@tools/check-machine $(PYTHON)
+	@$(MAKE) -j 4 --no-print-directory $(PROGRAMS) ruff mypy docs
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
-	  $(MAKE) -s mypy docs simulate simulation-tests > build/beside.txt 2>&1 & beside=$$!; \
+	  $(MAKE) -s simulate simulation-tests > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
-	$(MAKE) ruff unit property contract real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
+	$(MAKE) --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
 	wait $$beside; result=$$?; cat build/beside.txt; exit $$result
 
 OF_SIMULATION := tests/chaos/test_simulation.py
-.PHONY: real
-real: get-axe get-chromium get-kafka get-oldest-kafka get-postgres get-redis get-toxiproxy
+.PHONY: quick real
+quick: $(STAMP)
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/property tests/contract
+real: $(STAMP)
 	$(BIN)/python -m pytest -q $(WAITING) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
 
 # They may wait for a processor for minutes, so they have no time limit.
@@ -66,12 +73,12 @@ unit: ## tests without processes
 property: ## tests on generated input
 contract: ## each adapter against its real counterpart
 cluster: ## real nodes, real kills
-contract: get-compose get-pgbouncer get-postgres get-promtool
+contract: get-pgbouncer get-postgres get-promtool
 cluster: get-axe get-chromium get-postgres get-redis get-toxiproxy
 unit property contract cluster: $(STAMP)
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/$@
 
-kafka-tests: $(STAMP) get-kafka get-oldest-kafka get-toxiproxy ## real Kafka brokers, fetched once
+kafka-tests: $(STAMP) get-kafka get-toxiproxy ## real Kafka brokers, fetched once
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/kafka
 
 ON_POSTGRES := $(patsubst %,tests/contract/test_%.py,log_postgresql history history_shipper http_history outbox owned_sql \
@@ -93,13 +100,6 @@ celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of cha
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/chaos
 
-# Programs of other people that tests need. On a new machine they take minutes, so they must not be fetched within a
-# test, which has only five.
-.PHONY: all-programs
-all-programs:
-	@tools/check-machine $(PYTHON)
-	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(addprefix get-,toxiproxy chromium kafka promtool postgres pgbouncer redis axe)
-
 get-celery-source: $(STAMP)
 get-%:
 	@PYTHON=$(PYTHON) tools/$@ >/dev/null
@@ -109,8 +109,8 @@ get-oldest-kafka:
 	@PYTHON=$(PYTHON) tools/get-kafka oldest >/dev/null
 
 # So many fit into the time that the tests leave. `make nightly` runs 10,000 others.
-SEEDS ?= 280
-simulate: $(STAMP) ## 280 clusters under virtual time and random faults (SEEDS=n)
+SEEDS ?= 60
+simulate: $(STAMP) ## 60 clusters under virtual time and random faults (SEEDS=n)
 	$(BIN)/oncekeeper simulate --seeds $(SEEDS) --quiet
 
 CHAOS_REPORT ?= build/chaos-$(shell date +%Y%m%d-%H%M%S)
@@ -119,8 +119,9 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 	$(BIN)/oncekeeper chaos run all --report $(CHAOS_REPORT)
 
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
-nightly: all-programs ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
-	@$(MAKE) -s $(STAMP) get-compose get-haproxy get-oldest-kafka
+nightly: ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
+	@tools/check-machine $(PYTHON)
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs

@@ -19,8 +19,9 @@ from tests.support.postgres import running_postgres
 @pytest.mark.parametrize(
     ("world", "seeds", "searches"),
     [
-        ("kills", range(80, 140), SIMPLEST),
-        ("no-outbox", range(40), SIMPLEST),
+        ("kills", range(80, 100), SIMPLEST),
+        pytest.param("kills", range(100, 160), SIMPLEST, marks=pytest.mark.nightly),
+        pytest.param("no-outbox", range(40), SIMPLEST, marks=pytest.mark.nightly),
         pytest.param("remote", range(40), SIMPLEST, marks=pytest.mark.nightly),
         pytest.param("remote-kills", range(80, 140), SIMPLEST, marks=pytest.mark.nightly),
     ],

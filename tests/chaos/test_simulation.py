@@ -99,13 +99,18 @@ def told(seed: int, options: RunOptions | None = None) -> str:
     return "\n".join([f"seed {seed}: {each.what}" for each in outcome.violations] + outcome.history)
 
 
+RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
+
+
 @pytest.mark.parametrize("name", sorted(BY_NAME.keys() - COSTLY))
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     first = FIRST.get(name, 0)
     found = find_plant(name, range(first, first + SEARCHED), RunOptions())
     assert found.seed is not None, BY_NAME[name].what
     options = RunOptions(**BY_NAME[name].options)
-    assert not run_seed(found.seed, options).violations, told(found.seed, options)
+    if (found.seed, repr(options)) not in RIGHT:
+        assert not run_seed(found.seed, options).violations, told(found.seed, options)
+        RIGHT.add((found.seed, repr(options)))
 
 
 RUNS = {

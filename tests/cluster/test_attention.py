@@ -111,6 +111,7 @@ def shop(running: Shop) -> Shop:
     return running
 
 
+@pytest.mark.nightly
 def test_an_outbox_that_cannot_be_emptied_is_shown_with_its_error(shop: Shop) -> None:
     shop.sql(
         "CREATE TRIGGER kept BEFORE DELETE ON oncekeeper_outbox BEGIN SELECT RAISE(ABORT, 'no right'); END"
@@ -177,6 +178,7 @@ def test_tasks_that_no_program_fetches_are_shown_and_explained(shop: Shop) -> No
     shop.ends_with()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("running", [True], ids=["remote"], indirect=True)
 def test_an_outbox_without_any_remote_worker_is_shown(shop: Shop) -> None:
     assert shop.workers.stop("w1") == [0]

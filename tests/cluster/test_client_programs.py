@@ -102,6 +102,7 @@ def test_customers_of_a_preloaded_web_server_get_a_task_each(cluster: RealCluste
     judge(cluster, told)
 
 
+@pytest.mark.nightly
 def test_programs_outlive_a_restart_and_a_restore_of_their_cluster(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with RealCluster(tmp_path / "first", nodes=1, data=tmp_path / "data") as cluster, ExitStack() as stack:

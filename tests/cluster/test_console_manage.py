@@ -14,6 +14,8 @@ from tests.support.browser import PATIENCE_MS, chromium
 from tests.support.lifelike import DEAD, EXECUTED, Shop, running_shop
 from tests.support.screens import sign_in, visit
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:

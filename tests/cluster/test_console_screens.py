@@ -17,6 +17,8 @@ from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium, tool
 from tests.support.lifelike import EXECUTED, Shop, running_shop
 from tests.support.screens import LOOKS, screens, sign_in, visit
 
+pytestmark = pytest.mark.nightly
+
 BROKEN = re.compile(r"NaN|undefined|\[object|Invalid Date|Infinity|\bnull\b|\b60 s\b")
 OTHER_NAMES = re.compile(r"\b(gave up|suspects?|held|body|fence|testi\w+|offset|go on)\b", re.IGNORECASE)
 TOO_WIDE = "document.documentElement.scrollWidth > innerWidth"
@@ -196,7 +198,6 @@ def test_addresses_of_earlier_releases_show_the_same_screens(page: Page) -> None
         assert column(page, 2) == ["dead letter"] * 11
 
 
-@pytest.mark.nightly
 def test_what_a_person_types_into_the_limits_stays_while_the_numbers_change(page: Page) -> None:
     visit(page, "queues")
     row = page.get_by_role("row").filter(has_text="concurrency 1")
@@ -206,7 +207,6 @@ def test_what_a_person_types_into_the_limits_stays_while_the_numbers_change(page
     expect(page.get_by_label("Concurrency")).to_have_value("7")
 
 
-@pytest.mark.nightly
 def test_axe_finds_nothing_on_any_screen_of_the_shop(shop: Shop, page: Page) -> None:
     page.evaluate(Path(tool("get-axe")).read_text())
     wrong = []
@@ -235,7 +235,6 @@ def test_the_charts_tell_their_values_to_pointer_and_keyboard_and_lead_to_a_queu
     expect(failures).to_have_attribute("aria-valuetext", "Last 7 days: 10 failed attempts, 7 final")
 
 
-@pytest.mark.nightly
 def test_of_a_thousand_remote_workers_a_hundred_are_drawn_and_all_are_found(page: Page) -> None:
     rows = [
         WorkerRow(f"<b>{n}/ab", f"<b>{n}", "0.2.0", "old" if n else "new", (), "working", 1, 8, n, "n1", 9, 0)

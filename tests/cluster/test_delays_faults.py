@@ -10,6 +10,8 @@ from tests.support.delay_faults_suite import *  # noqa: F403
 from tests.support.delay_stage import APP, Stage, staged
 from tests.support.real_cluster import RealCluster
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:

@@ -106,6 +106,7 @@ def test_tasks_that_are_merged_or_wait_behind_a_dead_letter_have_a_line(dev: Dev
             behind.result(timeout=0)
 
 
+@pytest.mark.nightly
 def test_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
     dev.said("is ready")
     hangs = dev.folder / "hangs"
@@ -125,6 +126,7 @@ def test_a_node_that_died_starts_again(dev: Dev) -> None:
     assert dev.add() == 3
 
 
+@pytest.mark.nightly
 def test_an_impatient_person_leaves_nothing_that_hinders_the_next_dev(tmp_path: Path) -> None:
     write_app(tmp_path)
     for _ in range(2):
@@ -137,6 +139,7 @@ def test_an_impatient_person_leaves_nothing_that_hinders_the_next_dev(tmp_path: 
         assert not (tmp_path / "oncekeeper-data").exists()
 
 
+@pytest.mark.nightly
 def test_a_deletion_that_was_killed_is_finished_by_the_next_dev(tmp_path: Path) -> None:
     write_app(tmp_path)
     (tmp_path / "oncekeeper-data" / "log").mkdir(parents=True)
@@ -147,6 +150,7 @@ def test_a_deletion_that_was_killed_is_finished_by_the_next_dev(tmp_path: Path) 
     assert dev.process.wait(60) == 0
 
 
+@pytest.mark.nightly
 def test_a_killed_dev_leaves_nothing_that_hinders_the_next_one(tmp_path: Path) -> None:
     write_app(tmp_path)
     killed = Dev(tmp_path)
@@ -209,6 +213,7 @@ def add(a: int, b: int) -> int:
     raise AssertionError("the worker has its own code")
 
 
+@pytest.mark.nightly
 def test_a_debugged_task_outlasts_its_time_and_a_save_and_a_program_outlasts_dev(tmp_path: Path) -> None:
     (tmp_path / "mini.py").write_text(DEBUGGED)
     app = App("mini", cluster=tmp_path / "oncekeeper-data")

@@ -54,6 +54,7 @@ def dead(cluster: RealCluster) -> int:
     return int(status["tasks"]["dead"]) if status else 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("late", [False, True], ids=["back at once", "back late"])
 def test_poison_whose_claim_was_lost_with_its_node_becomes_a_dead_letter_too(
     cluster: RealCluster, late: bool

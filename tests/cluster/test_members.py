@@ -54,6 +54,7 @@ class ChangingCluster(RealCluster):
         return {row["node"] for row in self.api().get("/v1/members")["members"]}
 
 
+@pytest.mark.nightly
 def test_all_nodes_of_a_cluster_are_replaced_while_tasks_run_and_each_runs_once(tmp_path: Path) -> None:
     with ChangingCluster(tmp_path) as cluster:
         cluster.start()

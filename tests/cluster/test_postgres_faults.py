@@ -85,6 +85,7 @@ def test_each_node_takes_only_tasks_of_the_queues_that_it_serves(
         nodes_serve_their_queues(cluster)
 
 
+@pytest.mark.nightly
 def test_when_a_replica_takes_over_that_was_behind_no_task_runs_twice_and_the_loss_is_told(
     server: PostgresServer, tmp_path: Path
 ) -> None:
@@ -123,6 +124,7 @@ def test_when_a_replica_takes_over_that_was_behind_no_task_runs_twice_and_the_lo
         server.start()
 
 
+@pytest.mark.nightly
 def test_nodes_put_back_from_a_backup_learn_from_the_log_what_has_run(
     server: PostgresServer, tmp_path: Path
 ) -> None:
@@ -170,6 +172,7 @@ def test_a_restore_sees_running_nodes_also_behind_a_pooler(server: PostgresServe
         cluster.cli(*restore)
 
 
+@pytest.mark.nightly
 def test_a_database_put_back_from_a_backup_runs_nothing_twice_and_the_loss_is_told(
     server: PostgresServer, tmp_path: Path
 ) -> None:

@@ -133,6 +133,7 @@ def test_the_tasks_of_a_killed_and_of_a_paused_worker_are_checked_and_take_effec
     assert cluster.noted("effects", numbers) == cluster.noted("checks", numbers) == numbers
 
 
+@pytest.mark.nightly
 def test_a_worker_that_cannot_take_part_says_why_and_ends(cluster, tmp_path):
     workers = cluster.workers
     workers.start("right")

@@ -285,6 +285,7 @@ def test_nodes_are_added_replaced_and_removed_and_the_last_one_stays(folder):
     assert [row["node"] for row in oncekeeper(folder, "cluster", "up", "--detach")["nodes"]] == ["n3"]
 
 
+@pytest.mark.nightly
 def test_without_restart_a_killed_node_is_started_by_hand(folder):
     up(folder, "--no-restart")
     cluster = open_cluster(folder / "oncekeeper-data")
@@ -298,6 +299,7 @@ def test_without_restart_a_killed_node_is_started_by_hand(folder):
     assert oncekeeper(folder, "cluster", "down")["stopped"] == ["n1", "n2", "n3"]
 
 
+@pytest.mark.nightly
 def test_in_the_foreground_an_interrupt_drains_the_nodes(folder):
     process = subprocess.Popen(
         command("cluster", "up", "--app", "mini:app", "--nodes", "1"),
@@ -320,6 +322,7 @@ def test_in_the_foreground_an_interrupt_drains_the_nodes(folder):
     assert open_cluster(folder / "oncekeeper-data").running() == {}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "existing"])
 def test_of_two_ups_at_once_one_wins_and_its_cluster_runs(folder, is_new):
     if not is_new:

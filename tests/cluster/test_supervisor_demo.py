@@ -32,6 +32,7 @@ def test_every_order_takes_effect_once_while_leader_and_workers_are_killed(tmp_p
     assert open_cluster(tmp_path / "demo" / "cluster").running() == {}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_demo_leaves_nothing_running(tmp_path, number):
     home = tmp_path / "demo"

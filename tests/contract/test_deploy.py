@@ -138,11 +138,11 @@ def compose() -> str:
     found = subprocess.run(
         [DEPLOY.parent / "tools" / "get-compose"], capture_output=True, text=True, check=False
     )
-    if found.returncode:
-        pytest.skip(found.stderr)
+    assert found.returncode == 0, found.stderr
     return found.stdout.strip()
 
 
+@pytest.mark.nightly
 def test_compose_knows_every_field(tmp_path: Path, compose: str) -> None:
     def complaints(text: str) -> str:
         file = tmp_path / "compose.yaml"

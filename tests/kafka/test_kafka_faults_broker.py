@@ -133,6 +133,7 @@ def ask_all(cluster: KafkaCluster, node: str, slowest: dict[str, float]) -> None
         slowest[what] = max(slowest.get(what, 0.0), time.monotonic() - began)
 
 
+@pytest.mark.nightly
 def test_what_was_stored_and_not_acknowledged_is_sent_again_and_runs_once(
     cluster: KafkaCluster, broker: ProxiedKafka
 ) -> None:

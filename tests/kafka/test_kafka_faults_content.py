@@ -86,6 +86,7 @@ def letter(record: Message) -> tuple[str, tuple[bytes, str]]:
     return headers["id"].decode(), (record.value() or b"", headers["reason"].decode())
 
 
+@pytest.mark.nightly
 def test_what_kafka_deleted_unread_is_an_alarm_and_its_partition_waits_for_a_persons_word(
     cluster: KafkaCluster,
 ) -> None:

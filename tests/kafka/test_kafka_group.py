@@ -149,6 +149,7 @@ async def test_a_partition_that_nobody_reads_is_paused_and_the_others_go_on(
         assert sorted(task_id for _, _, task_id in one.seen) == list(range(1, 25_001))
 
 
+@pytest.mark.nightly
 async def test_a_partition_that_lost_its_newest_tasks_and_has_grown_since_stops_until_a_person_accepts_it(
     mortal_kafka: Kafka,
 ) -> None:
@@ -176,6 +177,7 @@ async def test_a_partition_that_lost_its_newest_tasks_and_has_grown_since_stops_
         assert [each for _, _, each in three.seen] == [*range(1, 401), *range(601, 1101)]
 
 
+@pytest.mark.nightly
 async def test_tasks_that_come_to_the_places_of_lost_ones_after_a_restart_run_when_the_loss_is_accepted_once(
     mortal_kafka: Kafka,
 ) -> None:
@@ -440,6 +442,7 @@ async def test_a_node_that_the_brokers_do_not_let_join_says_so(
         assert "have not let this node join 'lonely' within 1 s" in one.group.outside
 
 
+@pytest.mark.nightly
 async def test_a_broker_without_the_new_protocol_gets_the_classic_one(private_kafka: Made) -> None:
     old = private_kafka(settings={"group.coordinator.rebalance.protocols": "classic"})
     create_topic(old.bootstrap(), "old.q.default", 2)

@@ -16,6 +16,8 @@ from tests.support.kafka_broker import delete_topics, limit_messages
 from tests.support.large_app import APP, send_in_all_ways
 from tests.support.real_kafka import KafkaCluster
 
+pytestmark = pytest.mark.nightly
+
 LARGE = TaskBatch(handler="h", ids=Ids(((1, 1),)), bodies=(b'{"x":"%b"}' % (b"y" * 3_000_000),))
 
 
@@ -46,7 +48,6 @@ def test_a_large_task_needs_new_nodes_and_room_as_a_dead_letter(kafka: Kafka, pr
     log.close()
 
 
-@pytest.mark.nightly
 def test_large_tasks_take_every_way_through_a_node(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap(), nodes=1, app=APP) as cluster:
         send_in_all_ways(cluster)

@@ -16,6 +16,8 @@ from tests.support.kafka_broker import NEVER_KILLED, create_topic, started, topi
 from tests.support.kafka_member import member
 from tests.support.real_kafka import working
 
+pytestmark = pytest.mark.nightly
+
 TOO_OLD = "kafka_protocol='consumer' needs Kafka 4.0 or newer, and a broker is older: set it to 'auto'"
 
 

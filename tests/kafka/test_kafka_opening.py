@@ -342,6 +342,7 @@ def login(user: str, password: str, protocol: str = "SASL_PLAINTEXT") -> dict[st
     }
 
 
+@pytest.mark.nightly
 def test_sasl_and_tls_pass_through(guarded: tuple[Kafka, Path]) -> None:
     kafka, authority = guarded
     settings = login("shop", "hunter2", "SASL_SSL") | {"ssl.ca.location": str(authority)}

@@ -16,6 +16,8 @@ from tests.support.pods import Pods
 APP = """
 from oncekeeper import App
 
+pytestmark = pytest.mark.nightly
+
 app = App("letters")
 
 

@@ -107,6 +107,7 @@ def again_until(log: KafkaLog, batches: list[TaskBatch]) -> None:
                 raise
 
 
+@pytest.mark.nightly
 def test_an_unreachable_broker_is_a_clear_error_within_the_deadline_each_time(
     mortal_kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:

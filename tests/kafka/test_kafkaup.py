@@ -84,6 +84,7 @@ def test_in_the_foreground_a_signal_stops_the_broker(folder, number):
         assert kafka.running == []
 
 
+@pytest.mark.nightly
 def test_in_the_foreground_a_broker_dies_with_the_command_however_that_ends(folder):
     with in_foreground(folder) as (process, up):
         process.kill()
@@ -147,6 +148,7 @@ def test_of_two_who_start_the_same_brokers_one_does(folder):
     ] == [True]
 
 
+@pytest.mark.nightly
 def test_a_broker_dies_with_the_process_that_started_it_though_not_with_the_thread(tmp_path):
     source = """
 import sys, threading

@@ -129,11 +129,11 @@ def test_every_command_takes_json():
         assert any("--json" in parameter.opts for parameter in command.params), words
 
 
-@pytest.mark.parametrize("words", sorted(COMMANDS), ids=" ".join)
-def test_every_command_explains_itself(words, capsys):
+def test_every_command_explains_itself(capsys):
     program = typer.main.get_command(build())
-    program([*words, "--help"], standalone_mode=False)
-    assert " ".join(words) in capsys.readouterr().out
+    for words in COMMANDS:
+        program([*words, "--help"], standalone_mode=False)
+        assert " ".join(words) in capsys.readouterr().out
 
 
 def test_messages_in_documents_are_json_and_are_tasks():

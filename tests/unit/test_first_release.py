@@ -4,6 +4,7 @@ accepted."""
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -60,6 +61,7 @@ def test_chaos_measure_plays_its_kills_and_pauses(
         return SimpleNamespace(verdict="right", document=lambda: [scenario.name, plan.seed])
 
     monkeypatch.setattr("oncekeeper.chaos.cli._play", play)
+    monkeypatch.setenv("ONCEKEEPER_TOXIPROXY", sys.executable)  # nothing is played, so any program will do
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert run(["chaos", "measure", "--kills", "2", "--pauses", "1", "--json"]) == 0
     runs = json.loads(capsys.readouterr().out)["runs"]
