@@ -62,9 +62,9 @@ def sql(
     """Records each task in the same transaction as its effect.
 
     When a handler with this strategy commits a transaction that wrote on ``engine``, the task's id is inserted into
-    ``table`` ("name" or "schema.name") in that transaction. The table is created at the first use. ``engine`` is a
-    SQLAlchemy engine for PostgreSQL or SQLite; an async handler needs an AsyncEngine. ``engine`` may also be a URL;
-    then the handler must write through the attribute ``engine`` of the returned object. Rules:
+    ``table`` ("name" or "schema.name") in that transaction. Workers create the table when they start. ``engine`` is
+    a SQLAlchemy engine for PostgreSQL or SQLite; an async handler needs an AsyncEngine. ``engine`` may also be a
+    URL; then the handler must write through the attribute ``engine`` of the returned object. Rules:
 
     - A task has one writing transaction. A second one is rolled back, and raises SecondTransaction.
     - It runs in the handler's own thread or asyncio task.

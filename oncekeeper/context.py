@@ -71,6 +71,8 @@ class TaskHost:
         self.results = results
         self.steward: Steward | None = None
         """None: extend() and progress() do nothing."""
+        self.cluster_of_marks = ""
+        """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
@@ -167,6 +169,9 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     """The tasks that it waited for. ``after.results()`` returns what they returned."""
     tracestate: str = ""
     """What vendors of tracing have added to ``traceparent``."""
+    claimed_ms: int | None = None
+    """This attempt was not claimed before this time, in milliseconds of the epoch. For a check it is often the time
+    of the submit. 0: unknown. None: no node has claimed it, as in a test."""
 
     @property
     def id_text(self) -> str:

@@ -1,7 +1,8 @@
 """What an adapter for another database library builds on, as ``oncekeeper.django`` does.
 
 It implements ``UserDatabase`` with the library's own connections, and ``DatabaseOutbox.put`` for its transactions.
-Its check strategy keeps its marks in a ``MarkTable``. Nothing here imports a database library.
+Its check strategy keeps its marks in a ``MarkTable``, for which a ``Witness`` vouches. Nothing here imports a
+database library.
 """
 
 from oncekeeper.context import running_task
@@ -13,6 +14,7 @@ from oncekeeper.sql.outbox_rows import arguments_text, id_of_key
 from oncekeeper.sql.outbox_table import TABLE as OUTBOX_TABLE
 from oncekeeper.sql.outbox_table import insert_rows
 from oncekeeper.sql.row_client import RowClient
+from oncekeeper.sql.witness import Witness
 
 __all__ = [
     "DIALECTS",
@@ -24,6 +26,7 @@ __all__ = [
     "MarkedRun",
     "RowClient",
     "UserDatabase",
+    "Witness",
     "arguments_text",
     "check_format",
     "cluster_of_marks",

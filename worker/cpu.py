@@ -215,7 +215,9 @@ class CpuRunner:
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms = task_fields(
+            work
+        )
         spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         started, finished, failed = int(State.STARTED), int(State.FINISHED), int(State.FAILED)
@@ -254,7 +256,7 @@ class CpuRunner:
             if spans:
                 span = spans[position]
             self._running = task = CurrentTask(
-                task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
+                task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms
             )
             try:
                 value = new_context().run(call, task, arguments)

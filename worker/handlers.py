@@ -133,7 +133,9 @@ def _around_async(
     return wrapped
 
 
-def task_fields(work: Work, position: int = 0) -> tuple[str, int, int, str, int, int, str, TasksBefore, str]:
+def task_fields(
+    work: Work, position: int = 0
+) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int]:
     """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work, except
     for ``work.traceparents``."""
     after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
@@ -148,6 +150,7 @@ def task_fields(work: Work, position: int = 0) -> tuple[str, int, int, str, int,
         work.traceparents[position] if work.traceparents else work.traceparent,
         before,
         work.tracestate,
+        work.claimed_ms,
     )
 
 

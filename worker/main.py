@@ -35,6 +35,7 @@ from oncekeeper.declarations.limits import threads_of
 from oncekeeper.errors import ApplicationError
 from oncekeeper.loading import load_app
 from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
@@ -78,6 +79,7 @@ from oncekeeper.worker.setup import (
 from oncekeeper.worker.source_digest import source_digest
 from oncekeeper.worker.work_journal import WorkerJournal
 
+MARKS_S = 5.0
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 RECEIVE_BYTES = 256 * 1024
 NO_APPLICATION = 3  # exit status
@@ -326,6 +328,8 @@ def main(text: str) -> None:
                 call_hook(hook, loop)
             threads = threads_of(app.threads) if spec.kind == "io" else 0
         refuse_green_threads(app, spec)
+        if spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
+            prepare_all_marks(app)
         results = KeptResults(Client, app.handlers)
         plain = calls_of_app(app, results.writer)
         handlers = {name: with_own_app_context(calls) for name, calls in plain.items()}
@@ -360,6 +364,20 @@ def main(text: str) -> None:
         except BaseException as error:  # noqa: BLE001 - a signal handler of the application raised it between two tasks
             leave(error)
         end(app.stop_hooks, loop)
+
+
+def prepare_all_marks(app: App) -> None:
+    """Makes the tables of marks before the node claims a task. A database that does not answer delays the start
+    only by MARKS_S."""
+
+    def prepare() -> None:
+        for handler in handlers:
+            prepare_marks(handler)
+
+    if handlers := [each for each in app.handlers.values() if each.strategy is not None]:
+        thread = threading.Thread(target=prepare, name="marks", daemon=True)
+        thread.start()
+        thread.join(MARKS_S)
 
 
 def choose_loop(app: App, spec: Spec) -> asyncio.AbstractEventLoop:

@@ -150,6 +150,7 @@ class Work(msgspec.Struct, frozen=True):
     runs_apart: bool = False  # whether it goes to those of the lane APART; then it has one task
     tracestate: str = ""
     traceparents: tuple[str, ...] = ()  # instead of ``traceparent``, if each task has its own
+    claimed_ms: int = 0  # epoch: the claim with this fence is not older than that; 0: unknown
 
 
 TOO_LATE = "it came too late for the limit under which it was claimed"

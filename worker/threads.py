@@ -420,7 +420,9 @@ class HandlerThreads:
         work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
         is_check = work.mode is Mode.CHECK
         bodies, spans = work.bodies, work.traceparents
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate = task_fields(work)
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms = task_fields(
+            work
+        )
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
         decode, new_context, child = calls.decode, self._context.copy, forked
@@ -462,7 +464,17 @@ class HandlerThreads:
             if spans:
                 span = spans[position]
             task = CurrentTask(
-                ids[position], handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate
+                ids[position],
+                handler,
+                fence,
+                attempt,
+                queue,
+                due_ms,
+                ttr_ms,
+                span,
+                before,
+                tracestate,
+                claimed_ms,
             )
             ran += 1
             text, note, trace, cause, again_ms = None, "", "", None, 0

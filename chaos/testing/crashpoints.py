@@ -41,6 +41,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, InvalidHandler
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import IS_POSIX
+from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submitter import Submitter
 from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.handlers import calls_of
@@ -268,6 +269,7 @@ class _Walked:
         """Calls ``setup``, and returns the arguments and a new task."""
         if self._setup is not None:
             self._setup()
+        beside_the_loop(lambda: prepare_marks(self._handler))  # ``setup`` may have emptied all tables
         self._notes.clear()
         given = self._given
         values = given(self._runs) if callable(given) else given

@@ -11,6 +11,7 @@ and time only passes when the test says so. So every run of a test does exactly 
 from __future__ import annotations
 
 import sys
+import uuid
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -32,7 +33,6 @@ from oncekeeper.client import Client
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
-from oncekeeper.handlers import Handler
 from oncekeeper.message.times import Duration, duration_ms
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.task_facts import Facts
@@ -80,8 +80,8 @@ class InMemoryCluster:
         self._has_schedules = schedules
         self.client = InMemoryClient(self._world, self.run_until_settled)
         self._clients: dict[App, Client | None] = {}  # the clients that the applications had before
-        self._handlers: dict[str, Handler] = {}
-        self._results = KeptResults(lambda: self.client, self._handlers)
+        self._results = KeptResults(lambda: self.client, self._world.handlers)
+        self._cluster_of_marks = f"test {uuid.uuid4().hex}"
         self._crashes = Crashes()
         self._loop = HandlerLoop()
         self._has_hooks = hooks
@@ -99,7 +99,7 @@ class InMemoryCluster:
             return
         app.verify()
         self._clients[app] = app.use(self.client)
-        self._handlers |= app.handlers
+        self._world.handlers |= app.handlers
         for name, calls in calls_of_app(app).items():
             self._world.calls[name], self._world.infos[name] = calls, calls.info
         for member in self._live():
@@ -134,7 +134,7 @@ class InMemoryCluster:
         # task of a test may get into a real log.
         self._own_client = vars(App)["client"]
         setattr(App, "client", property(client_of))  # noqa: B010 - a type checker allows no other way
-        self._setup.enter_context(as_a_worker(self._results))
+        self._setup.enter_context(as_a_worker(self._results)).cluster_of_marks = self._cluster_of_marks
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -164,6 +164,7 @@ class InMemoryCluster:
             )
         for app in self._clients:
             self._take_outbox(app)  # before the first handler needs the table
+        self._world.prepared.clear()
         self._running = True
         try:
             steps = 0

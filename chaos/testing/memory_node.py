@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
+
+from msgspec.structs import replace
 
 from oncekeeper.chaos.testing.coordinator_driver import CoordinatorDriver, Marks
 from oncekeeper.chaos.testing.crashes import Crashes, NodeDied, WorkerDied
-from oncekeeper.chaos.testing.loops import HandlerLoop, check_as_a_worker
+from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop, check_as_a_worker
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.log.delay_port import when_admitted
+from oncekeeper.message.times import wall_ms
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
@@ -22,6 +26,7 @@ from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
 from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.worker.failures import failure_of, one_line, short_trace
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
@@ -160,13 +165,19 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             arguments = calls.decode(work.bodies[at])
         except Exception as error:  # noqa: BLE001 - decoding calls foreign hooks; the task is invalid
             return Part(at, 1, Ended.UNSURE if checking else Ended.INVALID, None, one_line(error))
-        task = CurrentTask(task_id, *task_fields(work))
+        mark = work.fence, task_id
+        if work.handler not in self.world.prepared:
+            # Workers do this when they start. A test must not touch the databases of handlers that it does not run.
+            beside_the_loop(partial(prepare_marks, self.world.handlers[work.handler]))
+            self.world.prepared.add(work.handler)
+        claimed_ms = self.world.started_ms.get(mark) if checking else None
+        task = replace(CurrentTask(task_id, *task_fields(work)), claimed_ms=claimed_ms)
         if checking:
             try:
                 return Part(at, 1, _CHECKED[check_as_a_worker(task, calls, arguments, self._loop)])
             except _FAILURES as error:  # a check that raises cannot tell
                 return Part(at, 1, Ended.UNSURE, None, one_line(error), short_trace(error))
-        mark = work.fence, task_id
+        self.world.started_ms[mark] = wall_ms()
         self.marks[mark] = Fact.STARTED
         self.world.starts[task_id] += 1
         self._loop.begin_task()

@@ -17,6 +17,7 @@ from oncekeeper.log.port import ReturnMark
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.owned import OwnedTasks, batches_of
 from oncekeeper.submits.owned_records import EarlyRecord, digest_of
+from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.results import KeptResults
 
 # A task that was submitted: its handler, and its id if it has a key. Without a key each submit makes another task.
@@ -75,6 +76,7 @@ def submits_noted(note: Callable[[str, list[Submit]], None], notes: Sequence[Not
 
     with (
         InMemoryCluster(nodes=1) as cluster,
+        mock.patch.object(hosts[-1], "cluster_of_marks", ""),  # the check runs in another process
         mock.patch.object(Client, "store", store_here),
         mock.patch.object(InMemoryClient, "_post", post_and_note),
         mock.patch.object(InMemoryClient, "_append_once", append_and_note),

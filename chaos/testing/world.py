@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.handlers import Handler
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ReturnMark
 from oncekeeper.message.envelope import TaskBatch
@@ -70,6 +71,11 @@ class MemoryWorld:
         self.attempts: list[Attempt] = []
         self.events: list[RecordedEvent] = []
         self.starts: Counter[TaskId] = Counter()
+        self.handlers: dict[str, Handler] = {}
+        self.prepared: set[str] = set()
+        """The handlers whose table of marks was made since the test last had control."""
+        self.started_ms: dict[tuple[int, TaskId], int] = {}
+        """When each attempt began, by fence and task. It is the real time, which the user's database has."""
         self._index = 0
         self._may_requeue = False
         while self.ledger.version < NEWEST:  # there are no nodes yet that could be too old

@@ -278,10 +278,11 @@ class Claimer:
                 self._closed(piece)
                 self._refused(claiming, piece)
             return
+        asked_ms = self._state.wall_ms - (self._state.now_ms - claiming.asked_ms)
         for piece, span in share_out(claiming.pieces, answer.spans):
             if span.outcome is Outcome.GRANTED:
                 for part, past in by_past(self._ledger, piece):
-                    self._dispatcher.granted(part, span, past, session, claiming.start_by_ms)
+                    self._dispatcher.granted(part, span, past, session, claiming.start_by_ms, asked_ms)
                 continue
             self._closed(piece)
             if span.outcome is Outcome.LIMITED:

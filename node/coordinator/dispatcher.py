@@ -51,7 +51,10 @@ class Dispatcher:
         self._intake = intake
         self.settled_tasks = 0
 
-    def granted(self, piece: TaskSlice, span: Span, past: Past, session: int, start_by_ms: int) -> None:
+    def granted(
+        self, piece: TaskSlice, span: Span, past: Past, session: int, start_by_ms: int, asked_ms: int
+    ) -> None:
+        """``asked_ms``: when this node asked for the claim, by the wall clock."""
         info = self._lanes.info(piece)
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
@@ -80,10 +83,16 @@ class Dispatcher:
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
         else:
-            self._dispatch(piece, span, info, holder, start_by_ms)
+            self._dispatch(piece, span, info, holder, start_by_ms, asked_ms)
 
     def _dispatch(
-        self, piece: TaskSlice, span: Span, info: HandlerInfo, holder: int, start_by_ms: int
+        self,
+        piece: TaskSlice,
+        span: Span,
+        info: HandlerInfo,
+        holder: int,
+        start_by_ms: int,
+        asked_ms: int = 0,
     ) -> None:
         s, lane = self._settings, self._lanes.of(piece)
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
@@ -100,6 +109,7 @@ class Dispatcher:
             make_work(0, Mode.RUN, piece, span.fence, span.detail, info),
             is_long=lane.length(info.name) != SHORT,
             start_by_ms=start_by_ms,
+            claimed_ms=asked_ms,
             weight=self._gate.weight(piece.batch.queue),
             failed=failed_before(self._ledger, piece.batch),
             computes=self._lanes.computes(info.name),

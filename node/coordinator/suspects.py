@@ -93,6 +93,9 @@ class Suspects:
     _suspects: list[_Doubt] = field(factory=list, init=False)
     _checking: dict[int, tuple[_Doubt, int]] = field(factory=dict, init=False)
     _rulings: list[_Ruling] = field(factory=list, init=False)
+    _submitted_ms: dict[int, int] = field(factory=dict, init=False)
+    """For each fence in doubt, the earliest submit of its tasks. The claim came after that. A task's own time will
+    not do: the log may have a second copy of it, which was submitted after the claim."""
     returned: Left[TaskSlice] = field(factory=Left, init=False)
     """The pieces that are not suspects any more."""
     to_park: Left[tuple[TaskSlice, str]] = field(factory=Left, init=False)
@@ -104,6 +107,10 @@ class Suspects:
 
     def add(self, piece: TaskSlice, fence: int, now_ms: int) -> None:
         piece.enter(SliceState.IN_DOUBT)
+        if not (self._suspects or self._rulings):
+            self._submitted_ms.clear()
+        submitted_ms = piece.batch.submitted_ms
+        self._submitted_ms[fence] = min(submitted_ms, self._submitted_ms.get(fence, submitted_ms))
         self._suspects.append(_Doubt(piece, fence, 1, now_ms, now_ms))
 
     def drop(self, partitions: frozenset[int]) -> None:
@@ -217,7 +224,10 @@ class Suspects:
         number = next(self._numbers)
         self._checking[number] = (doubt, doubt.piece.count)
         work = make_work(number, Mode.CHECK, doubt.piece, doubt.fence, doubt.attempt, info)
-        effects.append(m.Dispatch(msgspec.structs.replace(work, runs_apart=doubt.is_apart)))
+        claimed_ms = self._submitted_ms.get(doubt.fence, 0)
+        effects.append(
+            m.Dispatch(msgspec.structs.replace(work, runs_apart=doubt.is_apart, claimed_ms=claimed_ms))
+        )
 
     def _rule(self, doubt: _Doubt, verdict: Verdict, by: str, reason: str) -> None:
         past, info = doubt.past, self.handlers.get(doubt.piece.batch.handler)

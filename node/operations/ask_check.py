@@ -70,6 +70,7 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         traceparent=batch.traceparent,
         tracestate=batch.tracestate,
         due_ms=batch.due_ms,
+        claimed_ms=batch.submitted_ms,
         queue=batch.queue,
         after=batch.after,
         key_places=key_places(batch.after),

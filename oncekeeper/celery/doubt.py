@@ -40,6 +40,7 @@ def on_doubt_of(runner: TaskRunner) -> Any:
             runner, lambda running, args, kwargs: given.took_effect(running, _by_name(task, args, kwargs))
         )
         check.verify = getattr(given, "verify", None)
+        check.prepare_marks = getattr(given, "prepare_marks", None)
         return check
     if callable(given):
         return CeleryCheck(runner, lambda _, args, kwargs: given(*args, **kwargs))
@@ -54,6 +55,7 @@ class CeleryCheck:
         self._ask = ask
         self.verify: Callable[[Any], None] | None = None
         """As in the user's strategy: it refuses a set-up that cannot work, when the application is loaded."""
+        self.prepare_marks: Callable[[], None] | None = None
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()  # the runner records only the task's code, and not the result backend's writes

@@ -176,6 +176,7 @@ class _WithOwnArguments:
         parameters = list(inspect.signature(task.func).parameters.values())
         self._signature = inspect.Signature(parameters[task.takes_context :])
         self.verify = getattr(strategy, "verify", None)
+        self.prepare_marks = getattr(strategy, "prepare_marks", None)
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return self._strategy.recording(task)

@@ -15,14 +15,14 @@ import logging
 import re
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
 
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.databases import MarkedRun, MarkTable, cluster_of_marks
+from oncekeeper.databases import MarkedRun, MarkTable, Witness, cluster_of_marks
 from oncekeeper.django.conf import read_settings
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.isolation import is_testing
@@ -54,6 +54,7 @@ class DjangoMarks:
         self._using = using
         self._result = result
         self._unguarded = {using, *((repeatable,) if isinstance(repeatable, str) else repeatable)}
+        self._witness = Witness()
 
     def verify(self, handler: Handler) -> None:
         if handler.is_async:
@@ -77,12 +78,19 @@ class DjangoMarks:
         self._database.check_table(TABLE)
         return MarkTable(TABLE, self._database.dialect, "" if is_testing() else cluster_of_marks())
 
+    def prepare_marks(self) -> None:
+        with self._database.borrowed():
+            self._witness.renew(self._database.execute, self._marks)
+
     @contextmanager
     def recording(self, task: CurrentTask) -> Iterator[None]:
         self._wait_for_database(task)
         run, marks, execute = MarkedRun(task), self._marks, self._database.execute
         connection = self._database.connection
         self._wait_longer()
+        if self._witness.is_due(task):
+            with suppress(Error):  # the task may run without a witness; then the check cannot tell
+                self._witness.renew(execute, marks, task)
         try:
             with transaction.atomic(self._using):
                 self._insert(run)
@@ -166,12 +174,14 @@ class DjangoMarks:
         return guards
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
-        """Returns whether the task has a mark; None if the database does not answer, or if the mark is partial."""
+        """Returns whether the task has a mark; None if the database does not answer, or if the mark is partial.
+        Raises OncekeeperError, which also means "cannot tell", if the mark may have been lost."""
         database = self._database
         try:
             with database.borrowed():
                 if (mark := self._marks.standing(database.execute, task)) is None:
                     if self._can_insert(task):
+                        self._witness.vouch(database.execute, self._marks, task)
                         return False
                     mark = self._marks.standing(database.execute, task)
                 if mark is None or mark.partial:

@@ -25,7 +25,8 @@ class OutboxTask(models.Model):
 
 
 class EffectMark(models.Model):
-    """Says that a task with ``checks.django()`` has committed its transaction."""
+    """Says that a task with ``checks.django()`` has committed its transaction. Rows whose ``cluster`` begins with
+    "+" say how old the table is (oncekeeper/sql/witness.py)."""
 
     pk = models.CompositePrimaryKey("cluster", "task_id")
     cluster = models.CharField(max_length=64)

@@ -73,8 +73,6 @@ def _cluster_of_test(aliases: list[str]) -> InMemoryCluster:
     if marks.filter(cluster=_RUN, task_id__in=list(_last)).exists():
         (cluster,) = _last.values()
     else:
-        for alias in aliases:
-            EffectMark.objects.using(alias).delete()  # each cluster in memory gives out the same ids
         cluster = InMemoryCluster(nodes=1, start=datetime.now(UTC), schedules=False)
     mark = marks.create(cluster=_RUN, task_id=uuid.uuid4().hex, fence=0, at=timezone.now(), partial=False)
     _last.clear()

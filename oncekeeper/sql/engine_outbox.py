@@ -15,6 +15,7 @@ from sqlalchemy import event, orm
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from oncekeeper import tables
 from oncekeeper.errors import InvalidTask
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.engines import (
@@ -63,21 +64,7 @@ class EngineOutbox(DatabaseOutbox):
         self._engine: sa.Engine = engine.execution_options(isolation_level=self._level)
         self._place = place_of(engine.url)  # now, because a relative path says nothing after a chdir
         self._also_ours: set[str] = set()  # other addresses that lead to the same database
-        columns: list[sa.Column[Any]] = [
-            sa.Column("number", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
-            sa.Column("app", sa.String(200), nullable=False),
-            sa.Column("handler", sa.String(200), nullable=False),
-            sa.Column("queue", sa.String(200), nullable=False),
-            sa.Column("task_key", sa.Text, nullable=False),
-            sa.Column("body", sa.Text, nullable=False),
-            sa.Column("ttr_ms", sa.BigInteger, nullable=False),
-            sa.Column("due_ms", sa.BigInteger, nullable=False),
-            sa.Column("then", sa.String(20), nullable=False),
-            sa.Column("traceparent", sa.String(100), nullable=False),
-            # Why the cluster did not take the task. Such rows stay until a person deletes them.
-            sa.Column("refused", sa.Text),
-        ]
-        self.table = sa.Table(TABLE, sa.MetaData(), *columns)
+        self.table = tables.outbox(sa.MetaData())
         # A schema_translate_map of the application is for its own tables. SQLAlchemy has no public way to say so.
         self.table._use_schema_map = False
         self._row = type("OutboxRow", (), {})

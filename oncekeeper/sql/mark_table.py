@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from oncekeeper.connection.cluster_names import cluster_in_environment
 from oncekeeper.connection.discovery import find_cluster
-from oncekeeper.context import CurrentTask
+from oncekeeper.context import CurrentTask, attempt_of
 from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction
 from oncekeeper.sql.database import Execute
 from oncekeeper.submits.owned import Submit, owned_by
@@ -36,29 +36,38 @@ class MarkTable:
     """The statements on the marks of one cluster. ``name``: the table's, as SQL quotes it."""
 
     def __init__(self, name: str, dialect: str, cluster: str) -> None:
-        self._name = name
-        self._now = _NOW[dialect]
-        self._cluster = cluster
+        self.name = name
+        self.dialect = dialect
+        self.cluster = cluster
 
     def insert(self, execute: Execute, task: CurrentTask) -> None:
         """Raises the library's IntegrityError if the task has a mark. Waits for a transaction that has inserted
         one, and is still open."""
-        execute(
-            f'INSERT INTO {self._name} (cluster, task_id, fence, "at", "partial") '
-            f"VALUES (:cluster, :task_id, :fence, {self._now}, :partial)",
-            {**self._key(task), "fence": task.fence, "partial": False},
+        execute(self._insert, {**self._key(task), "fence": task.fence, "partial": False})
+
+    def insert_witness(self, execute: Execute, kind: str, key: str, number: int) -> None:
+        """Inserts a row that is no mark (oncekeeper/sql/witness.py), unless it exists."""
+        row = {"cluster": kind, "task_id": key, "fence": number, "partial": False}
+        execute(f"{self._insert} ON CONFLICT DO NOTHING", row)
+
+    @property
+    def _insert(self) -> str:
+        return (
+            f'INSERT INTO {self.name} (cluster, task_id, fence, "at", "partial") '
+            f"VALUES (:cluster, :task_id, :fence, {_NOW[self.dialect]}, :partial)"
         )
 
     def standing(self, execute: Execute, task: CurrentTask) -> StandingMark | None:
-        rows = execute(f'SELECT fence, "partial" FROM {self._name} WHERE {_IS}', self._key(task))
+        rows = execute(f'SELECT fence, "partial" FROM {self.name} WHERE {_IS}', self._key(task))
         return StandingMark(rows[0][0], bool(rows[0][1])) if rows else None
 
     def set_partial(self, execute: Execute, task: CurrentTask, partial: bool) -> None:
-        statement = f'UPDATE {self._name} SET "partial" = :partial WHERE {_IS}'
+        statement = f'UPDATE {self.name} SET "partial" = :partial WHERE {_IS}'
         execute(statement, {**self._key(task), "partial": partial})
 
     def _key(self, task: CurrentTask) -> dict[str, Any]:
-        return {"cluster": self._cluster, "task_id": task.id_text}
+        host = attempt_of(task).host
+        return {"cluster": (host and host.cluster_of_marks) or self.cluster, "task_id": task.id_text}
 
 
 class _Outcome(Enum):

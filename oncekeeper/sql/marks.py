@@ -13,6 +13,7 @@ key, so a task can have only one. There are four cases:
 
 If the check finds no mark, it tries to insert one, and rolls back. The insert waits if the server has not yet
 finished the dead worker's transaction. Without this the check could answer False, and the transaction commit later.
+It also makes sure that the table cannot have lost the mark (oncekeeper/sql/witness.py).
 
 We report each case to the running task, because the handler's submits must exist if and only if the effect does
 (oncekeeper/submits/owned.py). If the application has an outbox, we insert these submits into it in the same
@@ -26,29 +27,34 @@ import logging
 import os
 import re
 import weakref
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, Token
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import greenlet_spawn
 
+from oncekeeper import tables
 from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.errors import InvalidHandler, SecondTransaction
 from oncekeeper.handlers import Found, Handler
 from oncekeeper.sql import transactions
-from oncekeeper.sql.database import DIALECTS
+from oncekeeper.sql.database import DIALECTS, Execute
 from oncekeeper.sql.engines import create_table, executor, inner, is_autocommit, opened
 from oncekeeper.sql.mark_table import MarkedRun, MarkTable, StandingMark, cluster_of_marks
+from oncekeeper.sql.witness import Witness
 from oncekeeper.submits.owned import Submit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
+
+T = TypeVar("T")
 
 POSTGRES_WROTE = """
     SELECT txid_current_if_assigned() IS NOT NULL AND EXISTS (
@@ -114,7 +120,7 @@ class SqlMarks:
             )
         self._sqlite = dialect == "sqlite"
         schema, _, name = table.rpartition(".")
-        self._table = _mark_table(name, schema or None)
+        self._table = tables.marks(sa.MetaData(), name, schema or None)
         self._must_mark = must_mark
         self._result = result
         self._warned = False
@@ -123,6 +129,7 @@ class SqlMarks:
         """Inserts submits into the application's outbox, in the handler's transaction, and returns those that it
         took. None: there is no outbox."""
         self._ready_in = 0  # pid of the process that has created or found the table
+        self._witness = Witness()
         event.listen(self._engine, "checkout", self._on_checkout)
         transactions.watch(self._engine, self._has_written)
         event.listen(self._engine, "begin", self._on_begin)
@@ -151,30 +158,45 @@ class SqlMarks:
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         # an async handler does this at its first transaction, where it may wait for the database
         if not self.is_async:
-            self._prepare(self._plain)
+            self._before_attempt(self._plain, task)
         return _Recording(self, task)
+
+    def prepare_marks(self) -> None:
+        """Makes the table and its witness, also if this process has seen them before."""
+
+        def prepare(engine: sa.Engine) -> None:
+            self._create(engine)
+            with engine.connect() as connection:
+                self._witness.renew(self._each_alone(connection), self._marks)
+
+        self._with_engine(prepare)
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
         """Returns whether the task has a mark; None if the database does not answer, or if the mark says that the
-        effect is partial."""
+        effect is partial. Raises OncekeeperError, which also means "cannot tell", if the mark may have been
+        lost."""
         try:
-            answer = asyncio.run(self._ask_async(task)) if self.is_async else self._ask(self._plain, task)
+            answer = self._with_engine(partial(self._ask, task))
             return Found(self._result(**arguments)) if answer and self._result is not None else answer
         except (SQLAlchemyError, OSError):
             return None  # the node asks again later, and finally leaves it to a person
 
-    async def _ask_async(self, task: CurrentTask) -> bool | None:
-        """Like ``_ask``, for async engines. Uses a pool of its own, because connections belong to the event loop
-        that opened them."""
-        from sqlalchemy.util import greenlet_spawn
+    def _with_engine(self, work: Callable[[sa.Engine], T]) -> T:
+        """Calls ``work`` in a thread without an event loop. For an async engine it gets a pool of its own, because
+        connections belong to the event loop that opened them."""
+        if not self.is_async:
+            return work(self._plain)
 
-        engine = self._apart()
-        try:
-            return await greenlet_spawn(self._ask, engine, task)
-        finally:
-            await greenlet_spawn(engine.dispose)
+        def apart() -> T:
+            engine = self._apart()
+            try:
+                return work(engine)
+            finally:
+                engine.dispose()
 
-    def _ask(self, engine: sa.Engine, task: CurrentTask) -> bool | None:
+        return asyncio.run(greenlet_spawn(apart))
+
+    def _ask(self, task: CurrentTask, engine: sa.Engine) -> bool | None:
         self._prepare(engine)
         with engine.connect() as connection:
             if (mark := self._standing(connection, task)) is not None:
@@ -192,6 +214,7 @@ class SqlMarks:
                 return True  # the dead worker's transaction was still open, and has committed now
             finally:
                 connection.rollback()
+            self._witness.vouch(self._each_alone(connection), self._marks, task)
             return False
 
     # --- marks ------------------------------------------------------------------------------------------------
@@ -203,8 +226,10 @@ class SqlMarks:
     def _prepare(self, engine: sa.Engine) -> None:
         """Creates the table of marks if there is none, once in each process. Raises if the database cannot be
         reached; the handler is not started then."""
-        if self._ready_in == os.getpid():
-            return
+        if self._ready_in != os.getpid():
+            self._create(engine)
+
+    def _create(self, engine: sa.Engine) -> None:
         if self._cluster is None:
             self._cluster = cluster_of_marks()
         with engine.connect() as connection:
@@ -212,9 +237,47 @@ class SqlMarks:
                 # Always name the schema, because a handler may set another search_path. If the table exists
                 # already, use the first schema of the search_path that has it.
                 found = connection.execute(sa.text(POSTGRES_SCHEMA), {"name": self._table.name}).scalar()
-                self._table = _mark_table(self._table.name, found or engine.dialect.default_schema_name)
+                schema = found or engine.dialect.default_schema_name
+                self._table = tables.marks(sa.MetaData(), self._table.name, schema)
             create_table(connection, self._table)
         self._ready_in = os.getpid()
+
+    def _before_attempt(self, engine: sa.Engine, task: CurrentTask) -> None:
+        self._prepare(engine)
+        if self._witness.is_due(task):
+            # The task may run without a witness. If it is in doubt then, the check cannot tell.
+            with suppress(SQLAlchemyError, OSError), engine.connect() as connection:
+                self._witness.renew(self._each_alone(connection), self._marks, task)
+
+    def _before_async_attempt(self, recording: _Recording) -> None:
+        """Does ``_before_attempt`` at the handler's first use of the engine, before it can hold a lock."""
+        if recording.is_prepared:
+            return
+        if self._ready_in != os.getpid() or self._witness.is_due(recording.task):
+            token = _recording.set(None)  # this must not count as a write of the handler
+            apart = self._apart()
+            try:
+                self._before_attempt(apart, recording.task)
+            finally:
+                apart.dispose()
+                _recording.reset(token)
+        recording.is_prepared = True
+
+    def _each_alone(self, connection: sa.Connection) -> Execute:
+        """Returns a function that runs each statement in a transaction of its own. In SQLite, a transaction that
+        has read cannot wait for its turn to write."""
+
+        def execute(statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
+            writes = transactions.first_word(statement) == "INSERT"
+            with connection.begin() as transaction:
+                if self._sqlite and writes:
+                    self._begin_immediate(connection)
+                rows = executor(connection)(statement, *parameters)
+                if not writes:
+                    transaction.rollback()
+            return rows
+
+        return execute
 
     def _insert(self, connection: sa.Connection, task: CurrentTask) -> None:
         self._marks.insert(executor(connection), task)
@@ -250,6 +313,8 @@ class SqlMarks:
     def _on_checkout(self, driver: Any, record: Any, lent: Any) -> None:
         """Replaces ``commit`` of a connection that the pool lends out. ``lent`` is SQLAlchemy's proxy of the
         driver's connection. Callers get the proxy, so its own attributes are found first."""
+        if (recording := self._task()) is not None:
+            self._before_async_attempt(recording)
         # weak: a strong reference would keep the connection from returning to the pool
         lent.commit = partial(self._commit, weakref.ref(lent))
         if self._sqlite and running_task() is not None:
@@ -343,14 +408,7 @@ class SqlMarks:
                 f"task {recording.task.id_text}: checks.sql cannot mark a connection with "
                 'isolation_level="AUTOCOMMIT": every statement would be a transaction of its own'
             )
-        if self._ready_in != os.getpid():
-            token = _recording.set(None)  # creating the table must not count as a write of the handler
-            apart = self._apart()
-            try:
-                self._prepare(apart)
-            finally:
-                apart.dispose()
-                _recording.reset(token)
+        self._before_async_attempt(recording)  # the connection may be older than the task
 
     def _on_begin_twophase(self, connection: sa.Connection, xid: Any) -> None:
         if (recording := self._task()) is not None:
@@ -420,6 +478,7 @@ class _Recording(MarkedRun):
         super().__init__(task)
         self.marks = marks
         self.note = ""
+        self.is_prepared = not marks.is_async
         self.lock_holder: Any = None  # SQLite: the connection that holds the write lock
         self.sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         self._token: Token[_Recording | None] | None = None
@@ -462,22 +521,6 @@ def _on_session_begin(session: Session, transaction: SessionTransaction) -> None
     # the session of a thread.
     if recording is not None and transaction.parent is None and not recording.marks.is_async:
         recording.sessions.add(session)
-
-
-def _mark_table(name: str, schema: str | None) -> sa.Table:
-    return sa.Table(
-        name,
-        sa.MetaData(),
-        # The cluster is a part of the key, because range ids of different clusters are the same numbers, and a
-        # database may be used by one cluster after another.
-        sa.Column("cluster", sa.String(64), primary_key=True),
-        sa.Column("task_id", sa.String(64), primary_key=True),
-        sa.Column("fence", sa.BigInteger, nullable=False),
-        sa.Column("at", sa.DateTime(timezone=True), nullable=False),
-        # True if the handler tried to commit a second transaction, so that only a part of its effect was committed.
-        sa.Column("partial", sa.Boolean, nullable=False),
-        schema=schema,
-    )
 
 
 def _in_transaction(lent: Any) -> bool:

@@ -117,7 +117,9 @@ def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
     ]
     with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
         assert sorted(number for (number,) in shop.execute("SELECT * FROM charges")) == list(range(121))
-        assert shop.execute("SELECT count(*) FROM oncekeeper_effects").fetchone() == (121,)
+        assert shop.execute(
+            "SELECT count(*) FROM oncekeeper_effects WHERE cluster NOT LIKE '+%'"
+        ).fetchone() == (121,)
 
 
 def test_a_backup_of_the_last_release_is_restored(tmp_path: Path, told: dict) -> None:

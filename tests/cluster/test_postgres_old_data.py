@@ -26,5 +26,7 @@ def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
 
         with psycopg.connect(url) as shop:
             assert [number for (number,) in shop.execute("SELECT * FROM charges ORDER BY 1")] == [*range(11)]
-            assert shop.execute("SELECT count(*) FROM oncekeeper_effects").fetchall() == [(11,)]
+            assert shop.execute(
+                "SELECT count(*) FROM oncekeeper_effects WHERE cluster NOT LIKE '+%'"
+            ).fetchall() == [(11,)]
             assert shop.execute("SELECT * FROM oncekeeper_outbox").fetchall() == []

@@ -25,8 +25,11 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.handlers import Handler
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.handlers import calls_of
+from tests.support.lost_marks_suite import *  # noqa: F403
+from tests.support.lost_marks_suite import Shop, a_moment_later
 
 PAYMENTS = "CREATE TABLE payments (order_id INTEGER, cents INTEGER)"
+MARKS = "oncekeeper_effects WHERE cluster NOT LIKE '+%'"
 
 
 @pytest.fixture(autouse=True)
@@ -109,7 +112,7 @@ def test_the_mark_stands_with_the_effect(engine: sa.Engine) -> None:
     perform(charge, task())
     assert took_effect(charge, task()) is True
     assert took_effect(charge, task(8)) is False
-    assert (count(engine), count(engine, "oncekeeper_effects")) == (1, 1)
+    assert (count(engine), count(engine, MARKS)) == (1, 1)
 
 
 def test_what_the_handler_submits_exists_exactly_if_its_effect_does(engine: sa.Engine) -> None:
@@ -186,6 +189,7 @@ def test_a_result_that_was_lost_with_its_worker_is_found_again(engine: sa.Engine
             store_noted=lambda *_, **__: None,
         )
         hosts.append(TaskHost(results))
+        hosts[-1].cluster_of_marks = hosts[-2].cluster_of_marks
         try:
             with pytest.raises(AlreadyExecuted):
                 calls.run(mine, calls.decode(b'{"order_id": 2}'))
@@ -362,7 +366,7 @@ def test_two_handlers_on_one_engine_keep_their_marks_apart(engine: sa.Engine) ->
     one, two = handler(engine), handler(engine)
     perform(one, task(1))
     perform(two, task(2))
-    assert count(engine, "oncekeeper_effects") == 2
+    assert count(engine, MARKS) == 2
 
 
 def test_a_database_out_of_reach_cannot_tell(tmp_path: Path) -> None:
@@ -521,3 +525,26 @@ def test_a_run_that_leaves_no_mark_is_told_in_the_story_and_once_in_the_log(
     assert "must_mark=True" in stories[2]
     said = [each.getMessage() for each in caplog.records if each.name == "oncekeeper.checks"]
     assert [each.partition(":")[0] for each in said] == ["shop.elsewhere returned without a mark"]
+
+
+@pytest.fixture
+def shop(engine: sa.Engine) -> Shop:
+    return Shop(engine)
+
+
+def test_an_async_handler_dates_the_table_before_it_takes_the_lock(engine: sa.Engine) -> None:
+    own = create_async_engine(f"sqlite+aiosqlite:///{engine.url.database}", poolclass=sa.NullPool)
+    begin_ourselves(own.sync_engine, "BEGIN IMMEDIATE")
+    marks = checks.sql(own)
+
+    @App("shop").task(on_doubt=marks)
+    async def charge(order_id: int) -> None:
+        async with own.begin() as connection:
+            await connection.run_sync(pay, order_id)
+
+    marks.prepare_marks()
+    asyncio.run(
+        perform_async(charge.handler, CurrentTask(7, "shop.charge", 100, claimed_ms=a_moment_later()))
+    )
+    assert took_effect(charge.handler, CurrentTask(8, "shop.charge", 100, claimed_ms=0)) is False
+    assert count(engine) == 1

@@ -29,6 +29,8 @@ from oncekeeper.handlers import Handler
 from oncekeeper.worker.failures import ended_by
 from oncekeeper.worker.handlers import calls_of
 from oncekeeper.worker.messages import Ended
+from tests.support.lost_marks_suite import *  # noqa: F403
+from tests.support.lost_marks_suite import LOST, Shop, crash_after_the_commit
 from tests.support.postgres import CommitProxy, end_connection, not_as_guest, running_postgres
 
 SCHEMA = """
@@ -319,8 +321,7 @@ def test_a_lost_commit_makes_no_dead_letter_of_a_task_without_retries(
     proxy.spoil(its_engine, lost)
     app, started, number = App("shop"), [], next(NUMBERS)
 
-    # Each case has its own table of marks, because ids begin anew in each cluster.
-    @app.task(on_doubt=checks.sql(its_engine, f"{lost}_effects"), retries=0)
+    @app.task(on_doubt=checks.sql(its_engine), retries=0)
     def charge(order_id: int) -> None:
         started.append(order_id)
         with_core(its_engine, order_id)
@@ -461,7 +462,7 @@ def test_the_mark_goes_to_one_schema_whatever_schema_the_handler_works_in(
     task = CurrentTask(number, "shop.charge", 100)
     assert run(charge.handler, task, number) is Ended.DONE
     with engine.connect() as connection:
-        marks = connection.exec_driver_sql(f"SELECT task_id FROM {table}").scalars().all()
+        marks = connection.exec_driver_sql(f"SELECT task_id FROM {table} WHERE cluster = ''").scalars().all()
     assert marks == [task.id_text]
     assert check(charge.handler, task, number) is True
     tenants.dispose()
@@ -518,3 +519,22 @@ def test_an_engine_that_the_handler_can_hardly_use_is_refused_when_it_is_declare
         declare(engine_of(proxy, isolation_level="AUTOCOMMIT"), False)
     with pytest.raises(InvalidHandler, match="cannot ask mysql whether a transaction wrote"):
         declare(sa.create_engine("mysql+pymysql://shop", module=psycopg2), False)
+
+
+@pytest.fixture
+def shop(proxy: CommitProxy) -> Iterator[Shop]:
+    engine = engine_of(proxy, "psycopg")
+    yield Shop(engine)
+    engine.dispose()
+
+
+@pytest.mark.parametrize("emptied", ["TRUNCATE marks", "DROP TABLE marks; CREATE TABLE marks (LIKE dump)"])
+def test_marks_that_were_loaded_from_a_dump_say_nothing_of_later_tasks(shop: Shop, emptied: str) -> None:
+    with InMemoryCluster() as cluster:
+        cluster.submit(shop.sell, 1).result()
+        shop.sql("CREATE TABLE dump AS SELECT * FROM marks")
+        handle = crash_after_the_commit(shop, cluster, 2)
+        shop.sql(*emptied.split("; "), "INSERT INTO marks SELECT * FROM dump")
+        cluster.run_until_idle()
+        assert LOST in cluster.suspects()[handle.id]
+    assert shop.sales() == [1, 2]

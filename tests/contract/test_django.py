@@ -169,7 +169,7 @@ def test_migrate_takes_over_the_tables_that_nodes_have_made_and_makes_the_same_o
         "from shop.tasks import notify\n"
         "notify.submit('new')\n"
         "print(*OutboxTask.objects.order_by('number').values_list('body', flat=True))\n"
-        "assert EffectMark.objects.get().at.year > 2000\n"
+        "assert EffectMark.objects.get(cluster='').at.year > 2000\n"
         "print([notify.handler.strategy.took_effect(CurrentTask(each, '', 2), {}) for each in (7, 8)])\n"
         "call_command('migrate', 'oncekeeper', 'zero', verbosity=0); print(OutboxTask.objects.count())\n"
         "for table in ('outbox', 'effects'):\n"

@@ -38,7 +38,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "guides/schedules.md": {GUIDES: 1, COMMANDS: 1},
     "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 4},
     "guides/together.md": {GUIDES: 6, COMMANDS: 1},
-    "guides/transactions.md": {GUIDES: 1, "contract/test_outbox.py": 1},
+    "guides/transactions.md": {GUIDES: 2, "contract/test_outbox.py": 1},
     "guides/workers.md": {GUIDES: 4, "unit/oncekeeper/test_sentry.py": 1},
     "operate/backup.md": {ONE_MACHINE: 3, RECOVERY: 2, COMPARED: 1},
     "operate/cluster.md": {ONE_MACHINE: 2, RECOVERY: 3},

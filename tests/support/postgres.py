@@ -252,7 +252,7 @@ class _Link(socketserver.BaseRequestHandler):
         while data := receive(self.request):
             if told := TO_PROXY.search(data):
                 pid, self.spoil = int(told[1]), told[2].decode()
-            marked = marked or MARK.search(data) is not None
+            marked = marked or (MARK.search(data) is not None and WITNESS not in data)
             if self.spoil and marked and b"COMMIT" in data:
                 if self.spoil.endswith("answer"):
                     self.swallow = True
@@ -273,6 +273,7 @@ class _Link(socketserver.BaseRequestHandler):
             hang_up(self.request)
 
 
+WITNESS = b"ON CONFLICT DO NOTHING"  # such a row is in the table of marks, but is no mark
 MARK = re.compile(rb'INSERT INTO [a-z_0-9."]*(effects|batches)')
 TO_PROXY = re.compile(rb"to the proxy: (\d+) ([a-z, ]+)\.")
 

@@ -23,6 +23,7 @@ MODULES = {
     "oncekeeper": None,
     "oncekeeper.checks": None,
     "oncekeeper.cli.program": ["run"],
+    "oncekeeper.tables": None,
     "oncekeeper.tracing": ["traced"],
     "oncekeeper.examples.traps": ["pause_if_told"],
     "oncekeeper.chaos.testing": None,

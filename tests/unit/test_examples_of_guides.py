@@ -186,7 +186,10 @@ def test_a_charge_is_stored_with_its_mark(run: Run) -> None:
     page.charge.submit(7, 999).result()
     with page.engine.connect() as connection:
         assert connection.execute(sa.text("SELECT * FROM charges")).all() == [(7, 999)]
-        assert connection.scalar(sa.text("SELECT count(*) FROM oncekeeper_effects")) == 1
+        assert (
+            connection.scalar(sa.text("SELECT count(*) FROM oncekeeper_effects WHERE cluster NOT LIKE '+%'"))
+            == 1
+        )
 
 
 def test_the_partner_is_asked_whether_it_has_the_order(run: Run, cluster: InMemoryCluster) -> None:
@@ -238,7 +241,7 @@ def test_an_order_and_its_task_are_committed_together(run: Run, cluster: InMemor
         __tablename__ = "orders"
         id: Mapped[int] = mapped_column(primary_key=True)
 
-    (placing,) = examples("guides/transactions.md", "python")
+    placing = examples("guides/transactions.md", "python")[0]
     page = run(
         placing.replace("postgresql+psycopg://shop@db.example.org/shop", "sqlite:///shop.db"), Order=Order
     )

@@ -47,7 +47,7 @@ def markdown(*names: str) -> str:
 def _section(name: str) -> str:
     thing = resolve_name(f"oncekeeper.{name}")
     short = name.rpartition(".")[2]
-    heading = f"### {name if name.startswith('checks.') else short}"
+    heading = f"### {name if name.startswith(('checks.', 'tables.')) else short}"
     if inspect.isclass(thing):
         return blocks(heading, _class(short, thing))
     module = inspect.unwrap(thing).__module__

@@ -27,7 +27,7 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.django import app, task
-from oncekeeper.django.models import OutboxTask
+from oncekeeper.django.models import EffectMark, OutboxTask
 from oncekeeper.django.testing import run_tasks, submitted
 from shop import tasks
 from shop.models import Effect
@@ -246,6 +246,18 @@ class InTransactionTestCase(InEachKindOfTest, TransactionTestCase):
             cluster.run_until_idle()
             assert "its functions of on_commit did not all end" in cluster.dead_letters()[handle.id]
         assert effects() == ["raises", "raises: after the commit"]
+
+    def test_a_task_in_doubt_waits_for_a_person_if_the_marks_are_lost(self):
+        with InMemoryCluster(schedules=False) as cluster:
+            cluster.crash(notify, at="end", node=True)
+            handle = cluster.submit(notify, "a")
+            cluster.run()
+            EffectMark.objects.all().delete()
+            cluster.run_until_idle()
+            assert "made, emptied or restored" in cluster.suspects()[handle.id]
+            cluster.crash(notify, at="start")
+            cluster.submit(notify, "b").result()
+        assert effects() == ["a", "b"]
 
     def test_the_check_waits_for_a_late_commit(self):
         if connection.vendor != "postgresql":

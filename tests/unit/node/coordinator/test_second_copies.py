@@ -16,6 +16,7 @@ from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.reschedule import Rescheduled
 from oncekeeper.raft.ledger.commands import Cancel, Revive
+from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler
 
 DAY_MS = 86_400_000
@@ -189,3 +190,23 @@ def test_a_task_that_is_retried_and_at_once_rescheduled_starts_at_the_new_time(
     assert oncekeeper_cluster.runs(task) == 0
     oncekeeper_cluster.advance("2m")
     assert oncekeeper_cluster.runs(task) == 1, "and it expires by its new time"
+
+
+def test_a_worker_is_told_no_later_time_than_that_of_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    """checks.sql would trust a table of marks that was made after the attempt."""
+    world, told = started(), []
+    monkeypatch.setattr(FakeNode, "work_one", lambda node, *_: told.append(node.works.popleft()[0]))
+    submitted_ms = world.wall_ms
+    submit(world, "a")
+    world.wall_ahead_ms += DAY_MS
+    before_ms = world.wall_ms
+    work(world)
+    assert before_ms <= told.pop().claimed_ms <= world.wall_ms
+    world.nodes["n1"].kill()
+    world.wall_ahead_ms += DAY_MS
+    submit(world, "a")
+    world.start("n2")
+    for _ in range(10):
+        world.pass_time(1_000)
+        work(world)
+    assert {(each.mode, each.claimed_ms) for each in told} == {(Mode.CHECK, submitted_ms)}

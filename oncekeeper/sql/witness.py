@@ -1,0 +1,130 @@
+"""Finds out whether a table of marks is older than an attempt. Only then does "no mark" mean "no effect".
+
+A migration may drop the table, a script may empty it, and somebody may load it from an old dump. So the table has
+rows that are no marks, but *witnesses*. They are lost together with the marks, and workers then insert new ones.
+
+- A witness of time says: this table has all marks that were committed since then. Workers insert it before they
+  report that they are ready, so it is older than the first claim on a new database.
+- A witness of a fence says: this cluster granted that fence, and so all higher ones, after that time. A check needs
+  it for tasks that are older than the table, because the ledger does not know the time of a claim. All that a check
+  knows is that the claim came after the submit.
+
+On PostgreSQL a witness also names the file of its table. A table that was loaded from a dump has another file, so
+the witnesses of the dump do not count. A copy of the database's files needs no such care: it lacks a mark only if
+it lacks the effect, too.
+
+A table may have marks and no witness at all, because an earlier release made it, or because old rows were deleted.
+Then the new witness has the time of the oldest marks.
+
+Earlier releases ignore these rows, because the id of a cluster never begins with "+".
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from oncekeeper.context import CurrentTask
+from oncekeeper.errors import OncekeeperError
+from oncekeeper.handlers import Handler
+from oncekeeper.message.envelope import time_text
+from oncekeeper.message.times import wall_ms
+from oncekeeper.sql.database import Execute
+from oncekeeper.sql.mark_table import MarkTable
+
+LOOK_S = 30.0
+"""How often a busy worker makes sure that the table still has its witnesses."""
+_OF_TIME = "+time"
+_AGE_S = {
+    "postgresql": 'extract(epoch FROM clock_timestamp() - min("at"))',
+    # A mark has whole seconds, so it may be nearly one second younger than it says.
+    "sqlite": """(julianday('now') - julianday(min("at"))) * 86400 - 1""",
+}
+_SOME_MARKS = 10_000  # any mark proves the table's age, and ``at`` has no index
+
+
+class _Reach(NamedTuple):
+    """The table has the marks of all attempts that were claimed from this time on, or with at least this fence."""
+
+    key: str  # of the witness of time
+    since_ms: int
+    fence: float = math.inf
+
+
+class Witness:
+    """Keeps the witnesses of one table. Safe for threads: at worst, two of them insert a witness each.
+
+    ``execute`` must commit each INSERT, and must not belong to a handler's transaction."""
+
+    def __init__(self) -> None:
+        self._reach: _Reach | None = None
+        self._looked_s = -math.inf
+
+    def is_due(self, task: CurrentTask) -> bool:
+        """Whether ``renew`` should be called before this attempt."""
+        is_old = time.monotonic() - self._looked_s > LOOK_S
+        return is_old or (self._reach is not None and _extends(self._reach, task))
+
+    def renew(self, execute: Execute, marks: MarkTable, starting: CurrentTask | None = None) -> _Reach:
+        """Inserts the witnesses that the table lacks. ``starting``: an attempt that is about to run."""
+        self._looked_s, self._reach = time.monotonic(), None
+        file = _file_of(execute, marks)
+        rows = execute(
+            f"SELECT cluster, task_id, fence FROM {marks.name} WHERE cluster IN (:time, :fence)",
+            {"time": _OF_TIME, "fence": f"+{marks.cluster}"},
+        )
+        times = {key: ms for kind, key, ms in rows if kind == _OF_TIME and key.startswith(f"{file} ")}
+        if not times:
+            is_loaded = any(kind == _OF_TIME for kind, _, _ in rows)
+            age_ms = 0 if is_loaded else _age_ms(execute, marks)
+            since_ms = wall_ms() - age_ms  # by our clock, as the times of claims and submits
+            marks.insert_witness(execute, _OF_TIME, key := f"{file} {since_ms}", since_ms)
+            times[key] = since_ms
+        fences = [fence for kind, key, fence in rows if kind != _OF_TIME and key.rpartition(" ")[0] in times]
+        first = min(times, key=times.__getitem__)
+        reach = _Reach(first, times[first], min(fences, default=math.inf))
+        if starting is not None and _extends(reach, starting):
+            marks.insert_witness(execute, f"+{marks.cluster}", f"{first} {starting.fence}", starting.fence)
+            reach = reach._replace(fence=starting.fence)
+        self._reach = reach
+        return reach
+
+    def vouch(self, execute: Execute, marks: MarkTable, task: CurrentTask) -> None:
+        """Raises OncekeeperError if the table may have lost the mark of this attempt. Call it after the search for
+        the mark, because the table may also be emptied in between."""
+        reach = self.renew(execute, marks)
+        if task.claimed_ms is not None and task.claimed_ms < reach.since_ms and task.fence < reach.fence:
+            raise OncekeeperError(
+                f"the table {marks.name} has no mark of this task, but it may have lost one. It is complete only "
+                f"since {time_text(reach.since_ms)}, because it was made, emptied or restored"
+            )
+
+
+def prepare_marks(handler: Handler) -> None:
+    """Makes the table in which this handler leaves marks, and its witness, if it has such a strategy. Tasks that
+    are claimed after this need no person if they are in doubt."""
+    if (prepare := getattr(handler.strategy, "prepare_marks", None)) is not None:
+        # If the database cannot be used, the handler's first task fails with the same error, and reports it.
+        with suppress(Exception):
+            prepare()
+
+
+def _extends(reach: _Reach, task: CurrentTask) -> bool:
+    return task.claimed_ms is not None and task.claimed_ms >= reach.since_ms and task.fence < reach.fence
+
+
+def _file_of(execute: Execute, marks: MarkTable) -> int:
+    if marks.dialect != "postgresql":
+        return 0
+    table = "CAST('{}' AS regclass)".format(marks.name.replace("'", "''"))
+    # A partitioned table has no file.
+    return int(execute(f"SELECT coalesce(pg_relation_filenode({table}), CAST({table} AS oid))")[0][0])
+
+
+def _age_ms(execute: Execute, marks: MarkTable) -> int:
+    """Returns for how long the table has had one of its marks, at least."""
+    some = f'SELECT "at" FROM {marks.name} LIMIT {_SOME_MARKS}'
+    ((age_s,),) = execute(f"SELECT {_AGE_S[marks.dialect]} FROM ({some}) AS marks")
+    return max(0, int((age_s or 0) * 1000))
