@@ -147,9 +147,10 @@ def errors(
     rows = []
     for row in answer["errors"]:
         dead = f"{row['dead']:,}{'+' * row['dead_more']}"
-        rows.append(
-            (row["cause"], row["failed"], dead, row["last"], ", ".join(row["handlers"]), row["title"])
-        )
+        error = row["title"]
+        if row.get("example") not in (None, error):
+            error += f"\nfor example: {one_line(row['example'])}"
+        rows.append((row["cause"], row["failed"], dead, row["last"], ", ".join(row["handlers"]), error))
     if rows:
         print_table(("cause", "failed#", "dead letters#", "last", "handlers", "error"), rows)
     else:

@@ -3,7 +3,8 @@
 Two failures have one cause if the same kind of exception was raised at the same place of the application, with the
 same text. Numbers, ids, addresses, times, quoted text and the task's own arguments are left out of the text first:
 "no address for dora" becomes "no address for <customer>". A quoted name that stands in the application's code
-stays, because it is the same for all tasks, and often the only useful word: "KeyError: 'email'".
+stays, because it is the same for all tasks, and often the only useful word: "KeyError: 'email'". The status
+and the host of a failed HTTP request count, too: a 403 of one service needs another remedy than a 429 of another.
 
 The worker that saw the exception names the cause, because only the worker has its frames.
 """
@@ -14,6 +15,7 @@ import hashlib
 import re
 import sysconfig
 from collections.abc import Container, Iterator
+from operator import attrgetter
 from types import TracebackType
 from typing import Any
 
@@ -27,6 +29,7 @@ VERSION = "v1"
 FRAMES_MAX = 8
 CHAIN_MAX = 8
 TITLE_CHARS_MAX = 300
+HOST_CHARS_MAX = 100
 ARGUMENT_CHARS_MIN = 3  # shorter arguments are found in many texts by chance
 ARGUMENTS_MAX = 100
 BODY_BYTES_MAX = 64 * 1024  # larger bodies are not searched for arguments
@@ -53,6 +56,12 @@ _VARIABLE = re.compile(
     re.VERBOSE | re.IGNORECASE,
 )
 
+# Where the errors of httpx, requests, aiohttp, urllib, and the clients built on them, have these two.
+_STATUS_PATHS = ("response.status_code", "status_code", "status", "http_status")
+_URL_PATHS = ("request.url", "response.url", "request_info.url", "url")
+_HOST = re.compile(r"https?://(?:[^\s/]*@)?(\[[\da-f:]+\](?::\d+)?|[\w.-]*\w(?::\d+)?)", re.IGNORECASE)
+_STATUS = re.compile(r"\b(?:HTTP(?: Error)?|status(?:[ _]code)?)[ :=]{1,3}([1-5]\d\d)\b", re.IGNORECASE)
+
 
 class Cause(msgspec.Struct, frozen=True, array_like=True):
     id: str
@@ -75,12 +84,14 @@ def cause_of(error: BaseException, line: str, body: bytes = b"") -> Cause:
     # The handler's own frame counts only if the error was raised there. So handlers that fail in the same shared
     # function have the same cause.
     title = masked(line, body, _names_in_code(error.__traceback__))
-    return Cause(_digest(*_types(error), *(frames[1:] or frames), title), title, frames[-1] if frames else "")
+    title = _with_request(title, line, _chain(error), body)
+    types = (f"{type(each).__module__}.{type(each).__qualname__}" for each in _chain(error))
+    return Cause(_digest(*types, *(frames[1:] or frames), title), title, frames[-1] if frames else "")
 
 
 def cause_of_text(line: str) -> Cause:
     """Returns the cause of a failure without an exception, for example if the worker was killed."""
-    title = masked(line)
+    title = _with_request(masked(line), line, [], b"")
     return Cause(_digest(title), title)
 
 
@@ -102,6 +113,33 @@ def without_arguments(line: str, body: bytes) -> str:
         pattern = rf"(?<![\w<])([\"'`]?){re.escape(value)}\1(?!\w)"
         line = re.sub(pattern, f"<{name}>", line)
     return line
+
+
+def _with_request(title: str, line: str, errors: list[BaseException], body: bytes) -> str:
+    """Adds the status and the host of a failed HTTP request to a title, if the errors or their text have them."""
+    statuses = (each for each in _attributes(errors, _STATUS_PATHS) if isinstance(each, int))
+    status = next((str(int(each)) for each in statuses if 100 <= each < 600), "")
+    hosts = (found[1] for url in _attributes(errors, _URL_PATHS) if (found := _HOST.match(str(url))))
+    host = next(hosts, "")
+    if not status and (found := _STATUS.search(line)):
+        status = found[1]
+    if not host and (found := _HOST.search(line)) and found[1][0].isalpha():
+        host = found[1]  # an address in a text is often that of one server among many
+    if host.partition(":")[0].encode(errors="replace") in body:
+        host = ""  # each task names its own, as for webhooks
+    facts = " ".join(
+        filter(None, (status and f"HTTP {status}", host and f"from {cut(host, HOST_CHARS_MAX)}"))
+    )
+    return f"{title[: TITLE_CHARS_MAX - len(facts) - 3]} ({facts})" if facts else title
+
+
+def _attributes(errors: list[BaseException], paths: tuple[str, ...]) -> Iterator[object]:
+    for error in errors:
+        for path in paths:
+            try:
+                yield attrgetter(path)(error)
+            except Exception:  # noqa: BLE001 - httpx raises RuntimeError if its error has no request
+                continue
 
 
 def _names_in_code(trace: TracebackType | None) -> set[str]:
@@ -143,14 +181,14 @@ def _texts(name: str, value: Any) -> Iterator[tuple[str, str]]:
             yield from _texts(name, inner)
 
 
-def _types(error: BaseException | None) -> list[str]:
-    """Returns the type of an exception, and of those that led to it."""
-    names: list[str] = []
-    while error is not None and len(names) < CHAIN_MAX:
-        names.append(f"{type(error).__module__}.{type(error).__qualname__}")
+def _chain(error: BaseException | None) -> list[BaseException]:
+    """Returns an exception, and those that led to it."""
+    errors: list[BaseException] = []
+    while error is not None and len(errors) < CHAIN_MAX:
+        errors.append(error)
         before = None if error.__suppress_context__ else error.__context__
         error = before if error.__cause__ is None else error.__cause__  # an exception may be falsy
-    return names
+    return errors
 
 
 def _frames(trace: TracebackType | None) -> list[str]:

@@ -17,6 +17,7 @@ from oncekeeper.node.operations.lookup import is_dead_since
 from oncekeeper.node.operations.texts import when
 
 HOUR_MS = 3_600_000
+EXAMPLES_MAX = 100  # causes for which a node looks up an error
 LOOKED_AT_MAX = 2000  # tasks that gave up, to see which of them have not been retried
 
 
@@ -34,11 +35,13 @@ class LocalCauses(msgspec.Struct, frozen=True):
 
     hours: tuple[CauseHour, ...]
     dead: dict[str, DeadOfCause] = {}  # by the id of their cause
+    examples: dict[str, str] = {}  # likewise: the error of the newest failure
 
 
 class CauseRow(msgspec.Struct, kw_only=True):
     cause: str
     title: str
+    example: Annotated[str | None, Meta(description="the error of one of these attempts")] = None
     place: str | None
     by_hour: Annotated[list[int], Meta(description="failed attempts, the present hour last")]
     handlers: Annotated[list[str], Meta(description="the one that failed most comes first")] = []
@@ -91,7 +94,15 @@ async def _local(node: NodeApi, since_ms: int) -> LocalCauses:
         still = [each for each in ended if is_dead_since(node.ledger, next(iter(each.ids)), each.fence)]
         first_ms = min((each.ended_ms for each in still), default=0)
         dead[cause] = DeadOfCause(len(still), first_ms, not left, tuple({each.handler for each in still}))
-    return LocalCauses(tuple(hours), dead)
+    newest = sorted(hours, key=lambda hour: (not hour.gave_up, -hour.last_ms))
+    causes = list(dict.fromkeys(hour.cause.id for hour in newest))[:EXAMPLES_MAX]
+    return LocalCauses(tuple(hours), dead, await asyncio.to_thread(_examples, node, causes))
+
+
+def _examples(node: NodeApi, causes: Sequence[str]) -> dict[str, str]:
+    """Blocks on the disk."""
+    found = ((cause, node.records.search(TaskFilter((), cause=cause), 1).attempts) for cause in causes)
+    return {cause: attempts[0].error for cause, attempts in found if attempts}
 
 
 def _gave_up(node: NodeApi, cause: str, limit: int) -> Sequence[Attempt]:
@@ -118,6 +129,8 @@ def _united(found: Iterable[LocalCauses], since_ms: int, hours: int) -> list[Cau
             handlers.setdefault(cause.id, Counter())[hour.handler] += hour.failed
             first_ms, last_ms = spans.get(cause.id, (hour.first_ms, hour.last_ms))
             spans[cause.id] = min(first_ms, hour.first_ms), max(last_ms, hour.last_ms)
+        for cause_id, example in known.examples.items():
+            rows[cause_id].example = rows[cause_id].example or example
         for cause_id, dead in known.dead.items():
             rows[cause_id].dead += dead.count
             rows[cause_id].dead_more |= dead.more

@@ -74,6 +74,7 @@ async def test_failures_are_merged_over_nodes_and_a_retried_task_lies_dead_no_mo
     rows = {row["cause"]: row for row in body["errors"]}
     refused = rows[REFUSED.id]
     assert (refused["title"], refused["place"]) == (REFUSED.title, REFUSED.place)
+    assert refused["example"] == "ConnectionError: refused by 10.0.0.2"
     assert (refused["failed"], refused["dead"], refused["by_hour"]) == (9, 4, [0, 7, 2])
     assert refused["handlers"] == refused["dead_handlers"] == ["shop.refund", "shop.charge"]
     assert refused["first"] == refused["dead_since"] < refused["last"]

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import io
 import json
+import re
 from types import SimpleNamespace
 from typing import Any
+from urllib.error import HTTPError
 from uuid import uuid4
 
+import aiohttp
+import httpx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,7 +26,7 @@ VARIABLE = {
     "<id>": st.uuids().map(str) | st.binary(min_size=16, max_size=16).map(lambda raw: "k" + raw.hex()),
     "<address>": st.ip_addresses(v=4).map(str) | st.integers(1, 65535).map(lambda port: f"10.0.0.7:{port}"),
     "<time>": st.datetimes().map(lambda at: at.isoformat(timespec="milliseconds") + "Z"),
-    "<text>": st.text().map(repr),
+    "<text>": st.text().filter(lambda text: not re.search("(?i)http|status", text)).map(repr),
 }
 
 
@@ -93,6 +98,58 @@ def test_a_quoted_name_stays_only_if_it_stands_in_the_code(customer: object, tit
     with pytest.raises((KeyError, AttributeError)) as caught:
         address_of(customer, str(uuid4()))
     assert cause_of(caught.value, f"{caught.typename}: {caught.value}").title == title
+
+
+def of_httpx(url: str, status: int) -> None:
+    httpx.Response(status, request=httpx.Request("POST", url)).raise_for_status()
+
+
+def of_urllib(url: str, status: int) -> None:
+    raise HTTPError(url, status, "No", {}, io.BytesIO())
+
+
+def of_aiohttp(url: str, status: int) -> None:
+    raise aiohttp.ClientResponseError(aiohttp.RequestInfo(url, "POST", {}, url), (), status=status)
+
+
+def wrapped(url: str, status: int) -> None:
+    try:
+        of_httpx(url, status)
+    except httpx.HTTPError as error:
+        raise RuntimeError("the partner refuses") from error
+
+
+def as_text(url: str, status: int) -> None:
+    raise RuntimeError(f"{url!r} has answered with status {status}")
+
+
+def failed_request(send: Any, url: str, status: int, body: bytes = b"{}") -> Cause:
+    with pytest.raises((httpx.HTTPError, aiohttp.ClientError, OSError, RuntimeError)) as caught:
+        send(url, status)
+    return cause_of(caught.value, f"{caught.typename}: {caught.value}", body)
+
+
+@pytest.mark.parametrize("send", [of_httpx, of_urllib, of_aiohttp, wrapped, as_text])
+def test_the_status_and_host_of_a_request_belong_to_its_cause_and_the_rest_of_its_url_does_not(send) -> None:
+    first = failed_request(send, "https://ann:secret@crm.example/contacts/ida?token=secret", 403)
+    assert first.title.endswith(" (HTTP 403 from crm.example)")
+    assert "secret" not in first.title
+    assert failed_request(send, "https://crm.example/orders", 403) == first
+    others = (
+        failed_request(send, "https://crm.example", 429),
+        failed_request(send, "https://mail.example", 403),
+    )
+    assert len({first.id, *(other.id for other in others)}) == 3
+
+
+def test_a_host_that_each_task_names_makes_no_other_cause() -> None:
+    urls = "https://ann.example/hook", "https://bob.example/hook"
+    (cause,) = {failed_request(of_httpx, url, 404, json.dumps({"to": url}).encode()) for url in urls}
+    assert cause.title.endswith(" (HTTP 404)")
+
+
+def test_an_error_of_httpx_without_a_request_has_a_cause() -> None:
+    assert cause_of(httpx.ConnectError("refused"), "ConnectError: refused").title == "ConnectError: refused"
 
 
 def test_an_exception_may_name_its_cause() -> None:
