@@ -222,7 +222,7 @@ def _show(api: Api, as_json: bool) -> None:
         )
         return
     print_table(
-        ("number#", "code", "by", "at", "runs on"),
+        ("number", "code", "by", "at", "runs on"),
         [(*list(row.values())[:4], ", ".join(row["runs_on"])) for row in rows],
     )
     for node in nodes:

@@ -175,7 +175,7 @@ def _picture(rows: list[dict[str, Any]], counts: dict[str, int]) -> Any:
         else (row["node"], None, "down", None, None, None)
         for row in rows
     ]
-    table = table_of(("node", "pid", "role", "takes work", "running", "settled"), cells)
+    table = table_of(("node", "pid", "role", "takes work", "running#", "settled#"), cells)
     table.caption = "  ".join(
         f"{state_name(state)} {counts[state]:,}" for state in STATES if counts.get(state)
     )

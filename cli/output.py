@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from oncekeeper.text.cutting import cut
 
 if TYPE_CHECKING:
-    from rich.console import Console
+    from rich.console import Console, JustifyMethod
     from rich.table import Table
 
 DONE = 0
@@ -23,6 +23,8 @@ INTERRUPTED = 130  # 128 + SIGINT, as in shells; typer returns it after Ctrl-C
 
 CELL_CHARS_MAX = 10_000
 """The time that rich needs to fold a word grows with the square of its length, and a body may have megabytes."""
+NAME_CHARS_MAX = 40  # a longer name is folded, because it would leave no room for the other columns
+_PASTED = ("task", "fence")
 
 # Characters that a terminal would execute instead of showing, or that change the direction of a text or break its
 # lines. Lone surrogates stand for bytes that are not UTF-8.
@@ -84,25 +86,30 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def table_of(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
-    """Makes a table. Columns whose names end in ``#`` are numbers and aligned to the right."""
+    """Makes a table. Columns whose names end in ``#`` are amounts: aligned to the right, with commas between
+    thousands. People may paste all other numbers into a command, so these stay plain. For the same reason the
+    names of rows and tasks stay in one line."""
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for name in columns:
-        table.add_column(name.rstrip("#"), justify="right" if name.endswith("#") else "left", overflow="fold")
-    for row in rows:
+    texts = [[_cell_text(cell, name) for name, cell in zip(columns, row, strict=False)] for row in rows]
+    for at, name in enumerate(columns):
+        is_name = (at == 0 or name in _PASTED) and all(len(row[at]) <= NAME_CHARS_MAX for row in texts)
+        justify: JustifyMethod = "right" if name.endswith("#") else "left"
+        table.add_column(name.rstrip("#"), justify=justify, overflow="fold", no_wrap=is_name)
+    for row in texts:
         # Text and not str: rich would take brackets in a body or an error for markup.
-        table.add_row(*(Text(printable(cut(cell_text(cell), CELL_CHARS_MAX))) for cell in row))
+        table.add_row(*(Text(printable(cut(text, CELL_CHARS_MAX))) for text in row))
     return table
 
 
-def cell_text(cell: object) -> str:
+def _cell_text(cell: object, column: str) -> str:
     if cell is None:
         return "-"
     if isinstance(cell, bool):
         return "yes" if cell else "no"
-    if isinstance(cell, int):
+    if isinstance(cell, int) and column.endswith("#"):
         return f"{cell:,}"
     if isinstance(cell, dict | list):
         return json_text(cell)

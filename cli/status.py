@@ -53,12 +53,11 @@ def print_nodes(rows: Sequence[dict[str, Any]]) -> None:
     cells: list[tuple[object, ...]] = []
     for row in rows:
         if row.get("up"):
-            pid = str(row["pid"])  # so that it has no thousands separators
             told = (
                 row[name]
                 for name in ("role", "term", "applied_index", "takes_work", "running", "http", "raft")
             )
-            cells.append((row["node"], pid, *told, "; ".join(row.get("notes") or ())))
+            cells.append((row["node"], row["pid"], *told, "; ".join(row.get("notes") or ())))
         else:
             cells.append((row["node"], "-", "down", *[None] * 4, row.get("http"), None, row.get("error")))
     if any(row.get("code") for row in rows):

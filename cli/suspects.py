@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Annotated, Any, cast
 
 from typer import Argument, Option, Typer
@@ -40,13 +41,13 @@ def list_suspects(
     if json:
         print_json(answer)
         return
-    columns = ("id", "handler", "fence#", "node", "cause", "since", "waits for")
+    columns = ("id", "handler", "fence", "node", "cause", "since", "waits for")
     print_table(columns, [_cells(row) for row in answer["suspects"]])
     note(
         f"{counted(answer['total'], 'task')} in doubt; {counted(answer['held'], 'waits', 'wait')} for a person"
     )
     if answer["next"]:
-        note(f"there are more: --after {answer['next']}")
+        note(f"there are more: --after {shlex.quote(answer['next'])}")
 
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:

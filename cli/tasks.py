@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
 from enum import StrEnum
@@ -345,7 +346,7 @@ def list_tasks(
     if answer.get("searched"):
         note(answer["searched"]["summary"])
     if answer.get("next"):
-        note(f"there may be more: --after {answer['next']}")
+        note(f"there may be more: --after {shlex.quote(answer['next'])}")
 
 
 def _past(name: str, text: str | None) -> str | None:

@@ -161,7 +161,7 @@ def status(dir: DirOption = DIRECTORY, json: JsonOption = False) -> int:
             (each["broker"], each["pid"], each["address"], each["answers"], each["rss_mb"], each["log"])
             for each in document["brokers"]
         ]
-        print_table(("broker", "pid#", "address", "answers", "MB#", "log"), rows)
+        print_table(("broker", "pid", "address", "answers", "MB#", "log"), rows)
     return DONE if any(each["answers"] for each in document["brokers"]) else UNREACHABLE
 
 

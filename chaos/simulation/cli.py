@@ -210,7 +210,7 @@ def _plants(names: Sequence[str], seeds: Sequence[int], options: RunOptions, job
         )
     else:
         print_table(
-            ("planted bug", "what it does", "seed#", "invariant#"),
+            ("planted bug", "what it does", "seed", "invariant#"),
             [(row.name, BY_NAME[row.name].what, row.seed, row.invariant) for row in rows],
         )
     return FAILED if unseen else DONE

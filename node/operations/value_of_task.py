@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice, takewhile
 from typing import Annotated
 
@@ -26,6 +27,7 @@ from oncekeeper.text.words import counted, span_text
 from oncekeeper.worker.messages import HandlerInfo
 
 VALUE_CHARS_MAX = 60
+SEARCHED_CHARS_MAX = 200
 BEHIND_MAX = 5
 STARTS_SEARCHED_MAX = 20_000
 """The ledger keeps the starts of all values together, so the time of one value's start must be searched."""
@@ -38,6 +40,9 @@ class ShownValue(msgspec.Struct, frozen=True):
     behind: Annotated[tuple[str, ...], Meta(description="some of the tasks that it waits behind")] = ()
     waits: Annotated[str, Meta(description="a sentence, if its value keeps it from starting")] = ""
     holds: Annotated[str, Meta(description="a sentence, if it keeps later tasks from starting")] = ""
+    search: Annotated[
+        str, Meta(description="the `text` with which /v1/tasks finds the tasks of this value")
+    ] = ""
 
 
 def value_text(rule: ValueRule, body: bytes) -> str:
@@ -46,6 +51,23 @@ def value_text(rule: ValueRule, body: bytes) -> str:
         return "these arguments"
     named = zip(_names(rule), values_of(rule, body), strict=False)
     return ", ".join(f"{name}={_shown(value)}" for name, value in named)
+
+
+def value_search(rule: ValueRule, body: bytes) -> str:
+    """Returns the words that find the tasks with this value (search_terms.py); "" if there are none."""
+    if rule.per == ALL_ARGUMENTS:
+        return ""
+    words = []
+    for name, tagged in zip(_names(rule), values_of(rule, body), strict=False):
+        value = _untagged(tagged)
+        if not isinstance(value, str | int) or not 0 < len(str(value)) <= SEARCHED_CHARS_MAX:
+            return ""
+        text = str(value).lower()
+        if isinstance(value, str):
+            text = '"' + re.sub(r'["\\]', r"\\\g<0>", value) + '"'
+        # A call may have its arguments by position, and a value with its type is inside of an object.
+        words.append(text if rule.call or value is not tagged else f".{name}:{text}")
+    return " ".join(words)
 
 
 def rule_text(per: str) -> str | None:
@@ -69,9 +91,13 @@ def _names(rule: ValueRule) -> list[str]:
     return re.sub(r"\|\w+", "", rule.per).split(",")
 
 
-def _shown(value: object) -> str:
-    if isinstance(value, dict) and "$type" in value:  # see ``keep_types``
-        value = value.get("value")
+def _untagged(value: object) -> object:
+    """See ``keep_types``."""
+    return value.get("value") if isinstance(value, dict) and "$type" in value else value
+
+
+def _shown(tagged: object) -> str:
+    value = _untagged(tagged)
     text = msgspec.json.encode(cut(value, VALUE_CHARS_MAX) if isinstance(value, str) else value).decode()
     text = text if isinstance(value, str) else cut(text, VALUE_CHARS_MAX)
     # The console takes text between backticks for a command.
@@ -97,20 +123,21 @@ def value_of(
     if rule is None:
         return None
     text = value_text(rule, batch.bodies[0])
+    shown = partial(ShownValue, text, search=value_search(rule, batch.bodies[0]))
     now = ledger.describe(task_id)
     holds = _holds(place, now, text) if place is not None else ""
     # A task with a place may wait for its limits in the store of delayed tasks.
     is_ready |= place is not None and now.state in ("new", "waiting") and now.due_ms <= ledger.now_ms
     if place is not None and place.is_open and place.due_ms > wall_ms:
-        return ShownValue(text, waits=f"It is debounced: another submit for {text} would replace it.")
+        return shown(waits=f"It is debounced: another submit for {text} would replace it.")
     if not is_ready:
-        return ShownValue(text, holds=holds)
+        return shown(holds=holds)
     if ledger.version < VALUES_SINCE:
         finish = "It waits until the cluster's upgrade is finished: oncekeeper cluster upgrade --finish"
-        return ShownValue(text, waits=finish)
+        return shown(waits=finish)
     key = place.key if place is not None else value_keys(rule, batch.handler, batch.bodies)[0]
     behind, waits = _in_the_way(ledger, rule, key, place, text)
-    return ShownValue(text, tuple(id_text(each.id) for each in behind), waits, holds)
+    return shown(tuple(id_text(each.id) for each in behind), waits, holds)
 
 
 def _in_the_way(

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http.client import HTTPConnection
@@ -13,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from playwright.sync_api import expect
@@ -329,6 +331,40 @@ def test_without_a_quorum_people_can_look_and_each_button_says_why_it_does_nothi
         node.answers["POST /v1/queues/mail/pause"] = 504, {"error": "no answer came", "unknown": True}
         page.get_by_role("button", name="Pause").click()
         expect(page.get_by_role("status")).to_contain_text("It is unknown whether this happened")
+
+
+def test_a_search_goes_on_by_itself_and_shows_the_tasks_of_a_value_in_their_order(browser: Browse) -> None:
+    ids = ["4", "3", "2", "k" + "0123456789abcdef" * 2]
+    row = {
+        "state": "delayed",
+        "handler": "shop.post",
+        "arguments": '{"account":7}',
+        "due": "2099-01-01T00:00:00Z",
+    }
+
+    def one_task(asked: Asked) -> tuple[int, Any]:
+        """Answers as a busy node does: late, and with one task."""
+        time.sleep(0.35)
+        at = int(parse_qs(urlsplit(asked.path).query).get("after", ["0"])[0])
+        following = str(at + 1) if at + 1 < len(ids) else None
+        return 200, {"tasks": [row | {"id": ids[at]}], "next": following, "unreachable": []}
+
+    answers = (
+        ANSWERS | APP_OF_SHOP | {"GET /v1/tasks": one_task, "GET /v1/schedules": (200, {"schedules": []})}
+    )
+    with serving(answers) as node, console_of(node) as link, browser([]) as page:
+        page.goto(link)
+        expect(page.get_by_text("live", exact=True)).to_be_visible(timeout=PATIENCE_MS)
+        page.evaluate("location.hash = '#/tasks?q=account:7'")
+        shown = page.locator("tbody a.mono")
+        expect(shown).to_have_text(ids, timeout=PATIENCE_MS)
+        page.get_by_role("link", name="Oldest first").click()
+        expect(shown).to_have_text(ids[::-1], timeout=PATIENCE_MS)
+        shown.first.select_text()
+        assert page.evaluate("getSelection().toString()") == ids[-1]
+        page.evaluate("location.hash = '#/schedules'")
+        expect(page.get_by_role("heading", name="Delayed tasks")).to_be_visible(timeout=PATIENCE_MS)
+        expect(page.get_by_role("cell", name="account: 7")).to_be_visible(timeout=PATIENCE_MS)
 
 
 @pytest.mark.nightly

@@ -1,11 +1,13 @@
 // Tasks that wait for their time, the next one first.
 import { useState } from "preact/hooks";
-import { get, post } from "./api";
+import { post } from "./api";
 import { epoch, fromNow, shortId } from "./format";
 import { Act, At, Empty, filled, Id, shownState, StateOf, Trouble, useAsked, WORDS } from "./parts";
+import { getTasks } from "./query";
 import { act, soon } from "./state";
 import { type Column, Table } from "./table";
-import type { Page, Row } from "./types";
+import { argumentsOf } from "./tasks";
+import type { Row } from "./types";
 
 const AGAIN_MS = 3000;
 const SHOWN = 200;
@@ -14,11 +16,12 @@ const COLUMNS: Column<Row>[] = [
   { name: "State", by: (row) => WORDS[shownState(row)] },
   { name: "ID", by: (row) => row.id },
   { name: "Handler", by: (row) => row.handler },
+  { name: "Arguments", kind: "wide", by: argumentsOf },
   { name: "Queue", by: (row) => row.queue },
 ];
 
 export function Delayed() {
-  const asked = useAsked(() => get<Page>("v1/tasks", { state: "delayed", limit: SHOWN }), "delayed", AGAIN_MS);
+  const asked = useAsked(() => getTasks({ state: "delayed", limit: SHOWN }), "delayed", AGAIN_MS);
   const rows = asked.value?.tasks.filter((row) => row.due) ?? []; // the others wait for their next attempt
   const run = (row: Row) => {
     const body = { due: new Date().toISOString() };
@@ -60,6 +63,9 @@ export function Delayed() {
                 <Id id={row.id} />
               </td>
               <td>{row.handler}</td>
+              <td class="wide" title={row.arguments ?? undefined}>
+                {argumentsOf(row)}
+              </td>
               <td class="soft">{row.queue}</td>
               <td class="right acts">
                 {moved === row.id ? (

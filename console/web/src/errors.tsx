@@ -68,6 +68,11 @@ function Row({ cause, notes }: { cause: Cause; notes: Notes }) {
         <a href={`#/${all}`} onClick={(event) => event.stopPropagation()} title={cause.title}>
           {cause.title}
         </a>
+        {cause.example && cause.example !== cause.title && (
+          <span class="soft" title={cause.example}>
+            For example: {cause.example}
+          </span>
+        )}
         <span class="soft">
           {cause.handlers.join(", ")}
           {cause.place && !cause.handlers.includes(cause.place) && ` · in ${cause.place}`}

@@ -77,9 +77,19 @@ export function At({ at }: { at: string | null }) {
 
 /** The id of a task, as a link to it. */
 export function Id({ id }: { id: string }) {
+  const [head = "", tail] = shortId(id).split("…");
   return (
     <a class="mono link" href={`#/task/${id}`} title={id} onClick={(event) => event.stopPropagation()}>
-      {shortId(id)}
+      {/* The middle of a long id is there, but takes no room. So a person who copies the id gets all of it. */}
+      {tail ? (
+        <>
+          {head}
+          <span class="left-out">{id.slice(head.length, -tail.length)}</span>
+          {tail}
+        </>
+      ) : (
+        id
+      )}
     </a>
   );
 }

@@ -67,8 +67,8 @@ export function go(to: string, replace = false): void {
   } else location.hash = `#/${to}`;
 }
 
-export function search(line: string): string {
-  return line ? `tasks?${new URLSearchParams({ q: line })}` : "tasks";
+export function search(line: string, isInOrder = false): string {
+  return line ? `tasks?${new URLSearchParams({ q: line, ...(isInOrder && { order: "oldest" }) })}` : "tasks";
 }
 
 // --- acts that can be taken back for five seconds --------------------------------------------------------------

@@ -154,7 +154,17 @@ function Facts({ task }: { task: Task }) {
           </a>
         </Fact>
       )}
-      {task.value && <Fact name="Value">{task.value.text}</Fact>}
+      {task.value && (
+        <Fact name="Value">
+          {task.value.search ? (
+            <a class="link" href={`#/${search(task.value.search, true)}`} title="All tasks with this value, in their order">
+              {task.value.text}
+            </a>
+          ) : (
+            task.value.text
+          )}
+        </Fact>
+      )}
       {task.merged_into && (
         <Fact name="Merged into">
           <Id id={task.merged_into} />

@@ -1,5 +1,5 @@
 import { Component, createRef } from "preact";
-import { useCallback, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useCallback, useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { ForAll } from "./bulk";
 import { CloseLetters } from "./close";
 import { between, countOf, epoch, fromNow, fullTime, number, span, tasks, time } from "./format";
@@ -13,6 +13,7 @@ import { Views } from "./views";
 
 const PAGE = 50;
 const MORE = 250;
+const IN_ORDER = 1000; // the oldest of so many tasks comes first, so all of them are loaded
 const AGAIN_MS = 2000;
 const REST = 50; // a search by text reads the whole log, so it is repeated only after this many times its duration
 const LOOK_ON_MS = 300;
@@ -41,7 +42,7 @@ const COLUMNS: Column<Row>[] = [
 ];
 
 /** `{"order_id":4711,"to":"ida"}` becomes `order_id: 4711, to: "ida"`. The JSON may be cut off anywhere. */
-function argumentsOf(row: Row): string {
+export function argumentsOf(row: Row): string {
   const inner = (row.arguments ?? "").trim().replace(/^\{|\}$/g, "");
   return inner.replace(/"((?:[^"\\]|\\.)*)(?:"(\s*:\s*)?|$)|,\s*/g, (whole, name, colon) => (colon ? `${name}: ` : whole.startsWith(",") ? ", " : whole));
 }
@@ -64,17 +65,24 @@ export function Tasks() {
     }
   }, [line]);
   if (!asked.query) return <Trouble text={asked.error} />;
+  // Only a search by text finds tasks in the order of the log.
+  const isInOrder = Boolean(asked.query.text) && place.value.query.get("order") === "oldest";
   return (
     <>
       <States line={line} />
       <div class="under">
         <Views line={line} />
         <span class="acts">
+          {asked.query.text && (
+            <a class="act" href={`#/${search(line, !isInOrder)}`}>
+              {isInOrder ? "Newest first" : "Oldest first"}
+            </a>
+          )}
           {line && <Copy text={command(line)} what="Copy as command" kind="" />}
           <ForAll line={line} />
         </span>
       </div>
-      <List line={line} query={asked.query} key={line} />
+      <List line={line} query={asked.query} isInOrder={isInOrder} key={`${isInOrder} ${line}`} />
     </>
   );
 }
@@ -118,8 +126,9 @@ function States({ line }: { line: string }) {
   );
 }
 
-function List({ line, query }: { line: string; query: Record<string, string> }) {
+function List({ line, query, isInOrder }: { line: string; query: Record<string, string>; isInOrder: boolean }) {
   const isText = Boolean(query.text || query.key);
+  const firstWanted = isInOrder ? IN_ORDER : PAGE;
   const last = useRef<{ page: Page; until: number } | null>(null);
   const first = useAsked(
     async () => {
@@ -133,6 +142,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
     AGAIN_MS,
   );
   const [shown, show] = useState<Shown | null>(null);
+  const [wanted, want] = useState(firstWanted);
   const [picked, pick] = useState<Set<string>>(new Set());
   const [cursor, moveTo] = useState(-1);
   const [trouble, setTrouble] = useState("");
@@ -142,7 +152,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   useLayoutEffect(() => {
     if (!fresh) return;
     show((before) => {
-      if (isText && before && !before.rows.length && !fresh.tasks.length) return before; // it may have looked further
+      if (before && !before.rows.length && !fresh.tasks.length) return before; // it may have looked further
       if (!before?.rows.length) return { line, rows: fresh.tasks, next: fresh.next, searched: fresh.searched?.summary, gone: new Set() };
       const now = new Map(fresh.tasks.map((row) => [row.id, row]));
       const isWhole = fresh.next === null;
@@ -151,7 +161,9 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
     });
   }, [fresh]);
 
-  const sorting = useSorting(shown?.rows ?? NO_ROWS, COLUMNS);
+  const found = shown?.rows ?? NO_ROWS;
+  const ordered = useMemo(() => (isInOrder ? [...found].reverse() : found), [found, isInOrder]);
+  const sorting = useSorting(ordered, COLUMNS);
   const { rows } = sorting;
   const hidden = emptyColumns(rows);
   const table = useFixedColumns(rows.length > BLOCK, hidden);
@@ -159,18 +171,33 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
   const newer = fresh?.tasks.filter((row) => !known.has(row.id)).length ?? 0;
   const showNewer = () => {
     if (fresh) show({ line, rows: fresh.tasks, next: fresh.next, searched: fresh.searched?.summary, gone: new Set() });
+    want(firstWanted);
     moveTo(-1);
   };
-  const more = async () => {
-    try {
-      const page = await find(query, MORE, shown?.next);
-      const added = page.tasks.filter((row) => !known.has(row.id));
-      show((before) => before && { ...before, rows: [...before.rows, ...added], next: page.next, searched: page.searched?.summary });
-      setTrouble("");
-    } catch (error) {
-      setTrouble(reason(error));
-    }
-  };
+
+  // A node's page ends after some time, whatever it has found. So the search goes on until it has as many rows as are wanted.
+  const after = shown?.next;
+  const isSearching = Boolean(after) && rows.length < wanted;
+  useEffect(() => {
+    if (!isSearching) return;
+    let isGone = false;
+    find(query, Math.min(MORE, Math.max(PAGE, wanted - rows.length)), after).then(
+      (page) => {
+        if (isGone) return;
+        const added = page.tasks.filter((row) => !known.has(row.id));
+        show((before) => before && { ...before, rows: [...before.rows, ...added], next: page.next, searched: page.searched?.summary });
+        setTrouble("");
+      },
+      (error) => {
+        if (isGone) return;
+        setTrouble(reason(error));
+        want(0);
+      },
+    );
+    return () => {
+      isGone = true;
+    };
+  }, [isSearching, after]);
   const toggle = useCallback((id: string) => {
     pick((before) => {
       const now = new Set(before);
@@ -260,6 +287,7 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
       ) : (
         <section class="card">
           {shown.next && <PartlySorted sorting={sorting} />}
+          {shown.next && isInOrder && <p class="partly">There may be older tasks than these.</p>}
           <table class={`rows ${hidden}`} ref={table}>
             <thead>
               <tr>
@@ -296,8 +324,8 @@ function List({ line, query }: { line: string; query: Record<string, string> }) 
         </p>
       )}
       {shown?.next && (
-        <button type="button" class="more" onClick={more}>
-          {rows.length && !isText ? "Load more" : "Search further"}
+        <button type="button" class="more" onClick={() => want(isSearching ? 0 : rows.length + MORE)}>
+          {isSearching ? "Searching… Stop" : rows.length && !isText ? "Load more" : "Search further"}
         </button>
       )}
     </>

@@ -84,6 +84,7 @@ export interface Need {
 export interface Cause {
   cause: string;
   title: string;
+  example?: string | null;
   place: string | null;
   by_hour: number[];
   handlers: string[];
@@ -216,7 +217,7 @@ export interface Task extends Gathered {
   progress: { done: number; total: number; note: string } | null;
   state_name?: string; // nodes of earlier releases lack this and `summary`
   merged_into?: string | null; // then the state and the attempts are those of that task
-  value?: { text: string; behind: string[] } | null;
+  value?: { text: string; behind: string[]; search?: string } | null;
   summary?: string[];
   story: string[];
 }

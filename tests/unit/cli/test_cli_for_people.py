@@ -3,7 +3,9 @@
 import json
 
 import pytest
+from rich.console import Console
 
+from oncekeeper.cli.output import table_of
 from oncekeeper.cli.program import GROUPS, build, run
 from tests.support.cli_server import serving
 
@@ -166,3 +168,27 @@ def test_a_list_goes_on_after_an_empty_page_and_tells_an_error_from_silence(node
     out, error = capsys.readouterr()
     assert "7   dead letter" in out
     assert error == "n2 did not answer; n3 answered with an error: full: tasks may be missing\n"
+
+
+def test_a_fence_and_a_cursor_are_printed_as_their_options_take_them(node, capsys):
+    suspect = {"id": "7", "handler": "shop.pay", "fence": 1115, "node": "n1", "why": "lapsed", "held": True}
+    suspect |= {"reason": "", "since_ms_ago": 5}
+    node.answers["GET /v1/suspects"] = (
+        200,
+        {"suspects": [suspect], "total": 2, "held": 2, "next": "n1=3;n2=4"},
+    )
+    node.answers["POST /v1/suspects/rule"] = 200, {"outcomes": [{"id": "7", "outcome": "ruled"}]}
+    assert run(["suspect", "list"]) == 0
+    said = capsys.readouterr()
+    task, _, fence = said.out.splitlines()[1].split()[:3]
+    assert run(["suspect", "rule", task, "--fence", fence, "--executed", "--reason", "seen"]) == 0
+    assert json.loads(node.asked[-1].body)["fences"] == [1115]
+    assert said.err.splitlines()[-1] == "there are more: --after 'n1=3;n2=4'"
+
+
+def test_a_narrow_table_keeps_ids_whole_and_groups_only_the_digits_of_amounts(capsys):
+    task = "k" + "0123456789abcdef" * 2
+    table = table_of(("id", "error", "limit", "waiting#"), [(task, "a long text " * 20, 100_000, 100_000)])
+    Console(width=70).print(table)
+    first = capsys.readouterr().out.splitlines()[1].split()
+    assert (first[0], *first[-2:]) == (task, "100000", "100,000")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +14,7 @@ from oncekeeper.chaos.testing.schedules import _Node
 from oncekeeper.dedup.ids import Ids, id_text
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TaskFailed
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.history import model
 from oncekeeper.node.history.model import EventKind
@@ -21,8 +23,9 @@ from oncekeeper.node.operations import value_of_task
 from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
 from oncekeeper.node.operations.lookup import state_of
 from oncekeeper.node.operations.oldest import _of_lines, by_queue
+from oncekeeper.node.operations.search_terms import Terms
 from oncekeeper.node.operations.summary import summary
-from oncekeeper.node.operations.value_of_task import rule_text
+from oncekeeper.node.operations.value_of_task import rule_text, value_search
 from oncekeeper.raft.ledger.commands import Admit
 from oncekeeper.raft.ledger.value_table import ValueTable
 
@@ -129,7 +132,7 @@ def test_a_submitter_reads_no_value_and_no_error_of_the_task_that_ran_for_its_ow
     own, other = save.options(key="unguessable:x").submit(1, "mine"), save.submit(1, "fail")
     cluster.run_until_idle()
     whole = view(cluster.describe(own))
-    shown = for_submitter(whole, is_closed=False)
+    shown = for_submitter(whole, is_open=True)
     assert ("secret" in repr(whole), "secret" in repr(shown)) == (True, False)
     assert (shown.state, shown.merged_into, shown.value) == ("dead", other.id, None)
 
@@ -268,3 +271,12 @@ def test_a_rule_is_listed_in_words() -> None:
         "for each tenant: rate 1/h",
         None,
     ]
+
+
+@pytest.mark.parametrize("value", [7, -7, True, "7a", 'Bad "Tölz" \\ x', "state:dead"])
+def test_the_search_of_a_value_finds_its_tasks_and_no_others(value: object) -> None:
+    fields = {"account": value}, {"account": 77, "text": value}, {"text": "x", "account": value}
+    bodies = tuple(json.dumps(each).encode() for each in fields)
+    batch = TaskBatch(handler="shown.book", ids=Ids(((1, 3),)), bodies=bodies)
+    search = value_search(parse_rule(book.handler.per), bodies[0])
+    assert list(Terms(search).positions(batch)) == [2, 0]
