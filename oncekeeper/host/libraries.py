@@ -24,14 +24,14 @@ CORE: Final = {
     "attrs": "23.1",
     "aiohttp": "3.14.1",
     "websockets": "15",
-    "typer": "0.15",
+    "typer": "0.16",
     "rich": "13",
     "uvloop": "0.21",
     "cryptography": "45.0.1",
     "packaging": "24",
     "joserfc": "1.8",
     "cronsim": "2.6",
-    "tzdata": "2024.1",
+    "tzdata": "2025.2",
 }
 """The lowest version of each library that every installation has. A test compares them with pyproject.toml."""
 
@@ -41,7 +41,7 @@ LOWEST: Final = CORE | {
     "django": "5.2",
     "django-celery-beat": "2.8",
     "django-celery-results": "2.6",
-    "django-tasks": "0.10",
+    "django-tasks": "0.12",
     "jpype1": "1.5",
     "confluent-kafka": "2.16",
     "psycopg": "3.3.7",

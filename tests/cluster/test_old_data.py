@@ -18,8 +18,10 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.console.store import Note, Store, View
 from oncekeeper.node.cluster.spawning import child_environment
+from tests.support import old_rules
 from tests.support.cli_shop import command, oncekeeper, show_task, whole_answer
 from tests.support.old_data import QUESTIONS, differences, give_free_ports, set_clock
+from tests.support.releases import LAST, SECOND
 
 OLD_DATA = Path(__file__).resolve().parents[1] / "data" / "written-by-107214b.tar.xz"
 WRITTEN = datetime(2026, 12, 17, 9, tzinfo=UTC)
@@ -63,20 +65,20 @@ def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
         oncekeeper(tmp_path, "cluster", "down")
 
 
-@pytest.fixture
-def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict:
-    """Unpacks what tests/support/old_data.py let release ea6472ef write. Returns what that release said of it."""
-    shutil.unpack_archive(OLD_DATA.with_name("written-by-ea6472ef.tar.xz"), tmp_path)
+@pytest.fixture(params=[pytest.param(SECOND, marks=pytest.mark.nightly), LAST])
+def told(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict:
+    """Unpacks what tests/support/old_data.py let a release write. Returns what that release said of it."""
+    shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{request.param}.tar.xz"), tmp_path)
     told = json.loads((tmp_path / "told.json").read_text())
-    set_clock(tmp_path, monkeypatch, told["written_s"] + 60)
+    told["clock"] = set_clock(tmp_path, monkeypatch, told["written_s"] + 60)
+    if "rules" in told:
+        monkeypatch.setenv("ONCEKEEPER_QUEUES", old_rules.NODES_SERVE["ONCEKEEPER_QUEUES"])
     monkeypatch.setenv("SHOP_KEYS", (tmp_path / "task.keys").read_text())
     monkeypatch.setenv("ONCEKEEPER_DEPLOY_KEYS", told["deploy_keys"])
     return told
 
 
-def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
-    tmp_path: Path, told: dict
-) -> None:
+def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: Path, told: dict) -> None:
     with closing(Store(tmp_path / "oncekeeper-data" / "console.db")) as console:
         assert console.views() == [View("mine", "state:dead", "ann")]
         assert console.notes() == {"cause": Note("known", "ann", 7)}
@@ -96,6 +98,10 @@ def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
             # At its start the node testifies again about the suspect.
             del now["events"][len(then["events"]) :]
             assert differences(then, now) == []
+        if "rules" in told:
+            for name, then in old_rules.lasting(told["rules"]).items():
+                assert differences(then, show_task(tmp_path, then["id"]), name) == []
+            old_rules.go_on(tmp_path, told["rules"], told["clock"], told["written_s"])
 
         oncekeeper(tmp_path, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")
         oncekeeper(tmp_path, "queue", "resume", "paused")
@@ -122,7 +128,7 @@ def test_all_that_the_last_release_stored_is_what_it_was_and_its_tasks_go_on(
         ).fetchone() == (121,)
 
 
-def test_a_backup_of_the_last_release_is_restored(tmp_path: Path, told: dict) -> None:
+def test_a_backup_of_a_release_is_restored(tmp_path: Path, told: dict) -> None:
     shutil.rmtree(tmp_path / "oncekeeper-data")
     # In a process of its own, which has the nodes' clock.
     subprocess.run(command("backup", "restore", "backup"), cwd=tmp_path, env=child_environment(), check=True)
@@ -131,6 +137,7 @@ def test_a_backup_of_the_last_release_is_restored(tmp_path: Path, told: dict) ->
     try:
         for name in ("executed", "dead", "cancelled"):
             assert show_task(tmp_path, told["tasks"][name]["id"])["state"] == name
-        assert [each["name"] for each in oncekeeper(tmp_path, "schedule", "list")["schedules"]] == ["june"]
+        now, then = oncekeeper(tmp_path, "schedule", "list"), told["schedule list"]
+        assert [each["name"] for each in now["schedules"]] == [each["name"] for each in then["schedules"]]
     finally:
         oncekeeper(tmp_path, "cluster", "down")

@@ -5,13 +5,26 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.support.releases import FIRST, LAST, ROOT, TODAY, Installation, build_wheel, check_out
+from tests.support.releases import (
+    FIRST,
+    LAST,
+    RELEASES,
+    ROOT,
+    SECOND,
+    TODAY,
+    Installation,
+    build_wheel,
+    check_out,
+)
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -57,7 +70,7 @@ def programs(release: str, folder: Path) -> dict[str, list[str]]:
     return {page.stem: re.findall(r"^```python\n(.*?)^```", page.read_text(), re.S | re.M) for page in pages}
 
 
-@pytest.mark.parametrize("release", [FIRST, LAST])
+@pytest.mark.parametrize("release", RELEASES)
 def test_each_block_of_the_documents_that_ran_with_its_own_release_still_runs(
     tmp_path, user, release
 ) -> None:
@@ -70,7 +83,7 @@ def test_each_block_of_the_documents_that_ran_with_its_own_release_still_runs(
     assert {block: error for block, error in today.items() if block not in then} == {}
 
 
-@pytest.mark.parametrize(("release", "page"), [(FIRST, "README"), (LAST, "tutorial")])
+@pytest.mark.parametrize(("release", "page"), [(FIRST, "README"), (SECOND, "tutorial"), (LAST, "tutorial")])
 def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release, page) -> None:
     letters, sending = programs(release, tmp_path)[page]
     (user.project / "letters.py").write_text(letters)
@@ -90,7 +103,7 @@ def test_the_first_programs_of_a_user_run_on_a_node(tmp_path, user, release, pag
     assert sorted(sent) == sorted(["carl", *(f"reader {number}" for number in range(1000))])
 
 
-@pytest.mark.parametrize("release", [FIRST, LAST])
+@pytest.mark.parametrize("release", RELEASES)
 def test_the_page_on_testing_finds_its_planted_fault_and_no_other(tmp_path, user, release) -> None:
     files = ("shop", "test_receipt", "test_mended", "test_cluster")
     for name, block in zip(files, programs(release, tmp_path)["testing"], strict=True):
@@ -116,13 +129,14 @@ def test_the_indexer_of_the_first_release_indexes_each_file_once_while_nodes_are
     assert verdict == {"files": 100, "rows": 100, "equal": True, **nothing}
 
 
+@pytest.mark.parametrize("release", [SECOND, LAST])
 @pytest.mark.parametrize("example", TESTS_OF_EXAMPLES)
-def test_an_example_of_the_last_release_passes_the_tests_of_its_successor(
-    tmp_path: Path, example: str
+def test_an_example_of_a_release_passes_the_tests_of_its_successor(
+    tmp_path: Path, example: str, release: str
 ) -> None:
     place = f"examples/{example}"
-    old = check_out(LAST, tmp_path / "old", place) / place
-    if subprocess.run(["git", "diff", "--quiet", LAST, "--", place], cwd=ROOT).returncode == 0:
+    old = check_out(release, tmp_path / "old", place) / place
+    if subprocess.run(["git", "diff", "--quiet", release, "--", place], cwd=ROOT).returncode == 0:
         pytest.skip("it has not changed, so `make test` runs it")
     tree = check_out(TODAY, tmp_path / "today")
     shutil.rmtree(tree / place)
@@ -130,3 +144,66 @@ def test_an_example_of_the_last_release_passes_the_tests_of_its_successor(
     command = [sys.executable, "-m", "pytest", "-q", *TESTS_OF_EXAMPLES[example]]
     ran = subprocess.run(command, cwd=tree, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout
+
+
+CELERY = """
+from celery import Celery
+app = Celery("shop", broker="oncekeeper://")
+@app.task
+def add(a, b):
+    with open("effects.txt", "a") as effects:
+        print(a + b, file=effects)
+    return a + b
+"""
+DJANGO_SETTINGS = """
+SECRET_KEY = "none"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}}
+INSTALLED_APPS = ["oncekeeper.django", "django_tasks", "shop"]
+TASKS = {"default": {"BACKEND": "oncekeeper.django.backend.OncekeeperBackend"}}
+"""
+DJANGO_TASKS = """
+from django.db import connection, transaction
+from django_tasks import task
+from oncekeeper import checks
+from oncekeeper.django.backend import task_options
+@task
+@task_options(on_doubt=checks.django())
+def add(a, b):
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE IF NOT EXISTS sums (number)")
+        cursor.execute("INSERT INTO sums VALUES (%s)", [a + b])
+"""
+
+
+def test_celery_tasks_that_the_last_release_has_stored_run(tmp_path, user, wheel) -> None:
+    (user.project / "shop.py").write_text(CELERY)
+    user.install(build_wheel(LAST, tmp_path))
+    user.says("cluster", "up", "--app", "shop:app", "--nodes", "1", "--detach")
+    user.says("cluster", "down")
+    user.run(user.python, "-c", "from shop import add; add.delay(1, b=1); (add.s(1, 2) | add.s(4)).delay()")
+    user.install(wheel)
+    user.says("cluster", "up", "--detach")
+    try:
+        user.says("wait", "--idle", "--timeout", "120")
+    finally:
+        user.says("cluster", "down")
+    assert sorted((user.project / "effects.txt").read_text().split()) == ["2", "3", "7"]
+
+
+def test_django_tasks_in_the_outbox_of_the_last_release_run(tmp_path, user, wheel) -> None:
+    (user.project / "shop").mkdir()
+    for name, text in {"settings": DJANGO_SETTINGS, "shop/__init__": "", "shop/tasks": DJANGO_TASKS}.items():
+        (user.project / f"{name}.py").write_text(text)
+    user.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+    manage = partial(user.run, user.python, "-m", "django")
+    user.install(build_wheel(LAST, tmp_path))
+    manage("migrate")
+    manage("shell", "-c", "from shop.tasks import add; add.enqueue(1, b=1); add.enqueue(1, 2)")
+    user.install(wheel)
+    manage("oncekeeper", "cluster", "up", "--nodes", "1", "--detach")
+    try:
+        manage("oncekeeper", "wait", "--idle", "--timeout", "120")
+    finally:
+        manage("oncekeeper", "cluster", "down")
+    with closing(sqlite3.connect(user.project / "site.db")) as site:
+        assert site.execute("SELECT number FROM sums ORDER BY 1").fetchall() == [(2,), (3,)]

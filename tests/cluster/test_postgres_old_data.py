@@ -1,4 +1,4 @@
-"""What the last release stored in PostgreSQL opens whole: log, history, outbox, and the marks of effects."""
+"""What each release stored in PostgreSQL opens whole: log, history, outbox, and the marks of effects."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ import pytest
 
 from tests.support.old_services import go_on, put_into_postgres
 from tests.support.postgres import running_postgres
-from tests.support.releases import LAST
+from tests.support.releases import LAST, SECOND
 
 EFFECTS = ["ann", "dead", "delayed", "outbox", "outbox-after", "paused", "sent-to-ann", "suspect", "waiting"]
 
 
+@pytest.mark.parametrize("release", [pytest.param(SECOND, marks=pytest.mark.nightly), LAST])
 def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
 ) -> None:
     with running_postgres() as port:
-        url = put_into_postgres(tmp_path, LAST, port, monkeypatch)
+        url = put_into_postgres(tmp_path, release, port, monkeypatch)
         for file in tmp_path.glob("oncekeeper-data/nodes/n1/history.db*"):
             file.unlink()  # Now only PostgreSQL knows the attempts.
 

@@ -23,7 +23,17 @@ from oncekeeper.node.cluster.locks import lock_holder
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.postgres import running_postgres
 from tests.support.real_postgres import log_url
-from tests.support.releases import FIRST, LAST, ROOT, TODAY, Installation, build_wheel
+from tests.support.releases import (
+    FIRST,
+    LAST,
+    RELEASES,
+    ROOT,
+    SECOND,
+    TODAY,
+    Installation,
+    build_wheel,
+    has_rules,
+)
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -46,6 +56,8 @@ class Shop(Installation):
         self.change_to(release)
         if release == FIRST:
             (self.project / "first-release").touch()
+        if has_rules(release):
+            (self.project / "with-order").touch()
         self.says("cluster", "up", "--app", "upgraded_app:app", "--detach", *flags)
         self.start_program("former")
         eventually(
@@ -102,6 +114,13 @@ class Shop(Installation):
         tasks = self.ask("status")["tasks"]
         assert {state: count for state, count in tasks.items() if count} == {"executed": len(expected)}
 
+    def check_order(self, program: str) -> None:
+        submitted, effects = (
+            [line for line in self.lines(file) if line.startswith(f"{program}-") and "-book-" in line]
+            for file in (program, "effects")
+        )
+        assert effects == submitted
+
     def end(self) -> None:
         for program in self.programs.values():
             program.kill()
@@ -123,7 +142,10 @@ def shop(tmp_path: Path, wheel_of: Callable[[str], Path]) -> Iterator[Shop]:
     shop.end()
 
 
-@pytest.mark.parametrize(("release", "log"), [(LAST, "embedded"), (LAST, "postgresql"), (FIRST, "embedded")])
+@pytest.mark.parametrize(
+    ("release", "log"),
+    [*((each, "embedded") for each in RELEASES), (SECOND, "postgresql"), (LAST, "postgresql")],
+)
 def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: Shop, release, log) -> None:
     with ExitStack() as stack:
         flags = []
@@ -146,10 +168,13 @@ def test_a_release_is_upgraded_under_load_and_each_task_takes_effect_once(shop: 
         shop.finish()
         shop.kill("n2")
         shop.count_effects()
+        if has_rules(release):
+            shop.check_order("former")
+            shop.check_order("new")
 
 
 def test_an_order_that_comes_with_the_upgrade_holds_from_the_first_task_on_new_nodes(shop: Shop) -> None:
-    shop.start(LAST)
+    shop.start(SECOND)
     shop.change_to(TODAY)
     (shop.project / "with-order").touch()
     shop.start_program("new")  # old nodes know no order, and run its tasks as before
@@ -159,29 +184,26 @@ def test_an_order_that_comes_with_the_upgrade_holds_from_the_first_task_on_new_n
     shop.finish()
     shop.kill("n2")
     shop.count_effects()
-
-    submitted, effects = (
-        [line for line in shop.lines(file) if line.startswith("newest-") and "-book-" in line]
-        for file in ("newest", "effects")
-    )
-    assert effects == submitted
+    shop.check_order("newest")
 
 
-def test_the_last_release_takes_over_again_what_the_new_one_has_left(shop: Shop) -> None:
-    shop.start(LAST)
+@pytest.mark.parametrize("release", [SECOND, LAST])
+def test_a_former_release_takes_over_again_what_the_new_one_has_left(shop: Shop, release) -> None:
+    shop.start(release)
+    versions = shop.each("version")
     shop.change_to(TODAY)
     shop.says("cluster", "upgrade")
     shop.start_program("new")
     shop.kill("n1")
 
-    shop.change_to(LAST)
+    shop.change_to(release)
     shop.says("cluster", "restart")
-    assert shop.each("version") == ["0.1.0"] * 3
+    assert shop.each("version") == versions
     shop.kill("n3")
     shop.count_effects()
 
 
-@pytest.mark.parametrize("release", [LAST, FIRST])
+@pytest.mark.parametrize("release", RELEASES)
 def test_nodes_that_lose_their_workers_after_the_install_are_upgraded_all_the_same(
     shop: Shop, release
 ) -> None:

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import http_token
 from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from tests.support import mixed_suite
 from tests.support.faulted_cluster import APP, faulted_cluster
-from tests.support.releases import LAST, Installation, build_wheel
+from tests.support.releases import LAST, SECOND, TODAY, Installation, build_wheel
 
 pytestmark = pytest.mark.nightly
 
@@ -32,9 +33,9 @@ def test_a_worker_says_that_the_ledger_is_held_at_an_older_version(tmp_path):
         assert "`oncekeeper cluster upgrade --finish`" in cluster.workers.log_text("early").splitlines()[-1]
 
 
-def test_a_worker_says_that_the_nodes_are_of_the_last_release(tmp_path):
+def test_a_worker_says_that_the_nodes_are_of_a_release_without_workers(tmp_path):
     old = Installation(tmp_path)
-    old.install(build_wheel(LAST, tmp_path))
+    old.install(build_wheel(SECOND, tmp_path))
     (old.project / "shop.py").write_text(
         "from oncekeeper import App\napp = App('shop')\n@app.task\ndef pay() -> None: ...\n"
     )
@@ -57,3 +58,45 @@ def test_a_worker_says_that_the_nodes_are_of_the_last_release(tmp_path):
             assert "a release that has no remote workers" in said
     finally:
         old.says("cluster", "down")
+
+
+SHOP = """
+from oncekeeper import App
+app = App("shop")
+@app.task(per="account", ordered=True, keep_result=True)
+def pay(account: str, number: int) -> int:
+    with open("paid.txt", "a") as paid:
+        print(number, file=paid)
+    if number < 3:
+        pay.submit(account, number + 1)
+    return number
+"""
+
+
+@pytest.mark.parametrize(("of_nodes", "of_worker"), [(LAST, TODAY), (TODAY, LAST)])
+def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_worker):
+    def installed(release):
+        (tmp_path / release).mkdir()
+        machine = Installation(tmp_path / release)
+        machine.install(build_wheel(release, tmp_path / release))
+        return machine
+
+    nodes, far = installed(of_nodes), installed(of_worker)
+    (far.project / "shop.py").write_text(SHOP)
+    nodes.says("cluster", "up", "--detach", "--nodes", "1", "--coordinate-only")
+    try:
+        far.environment |= (
+            line.split("=", 1) for line in nodes.says("cluster", "env", "--role", "worker").split()
+        )
+        command = [far.python.with_name("oncekeeper"), "worker", "shop:app"]
+        with subprocess.Popen(command, cwd=far.project, env=far.environment) as worker:
+            try:
+                eventually("the worker is there", lambda: bool(nodes.ask("workers")["workers"]))
+                submit = "from shop import pay; print(pay.submit('ann', 1).result(60))"
+                assert far.run(far.python, "-c", submit) == "1\n"
+                eventually("all are executed", lambda: nodes.ask("status")["tasks"]["executed"] == 3)
+            finally:
+                worker.terminate()
+    finally:
+        nodes.says("cluster", "down")
+    assert (worker.returncode, (far.project / "paid.txt").read_text().split()) == (0, ["1", "2", "3"])

@@ -9,12 +9,15 @@ import pytest
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from tests.support.kafka_broker import delete_topics
 from tests.support.old_services import go_on, prefix_of, put_into_kafka
-from tests.support.releases import FIRST, LAST
+from tests.support.releases import FIRST, LAST, SECOND
 
 EFFECTS = ["ann", "dead", "delayed", "paused", "suspect", "waiting", "waiting-without-id", "without-id"]
 
 
-@pytest.mark.parametrize(("release", "more"), [(FIRST, []), (LAST, ["sent-to-ann"])])
+@pytest.mark.parametrize(
+    ("release", "more"),
+    [(FIRST, []), pytest.param(SECOND, ["sent-to-ann"], marks=pytest.mark.nightly), (LAST, ["sent-to-ann"])],
+)
 def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
     kafka: Kafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str, more: list[str]
 ) -> None:
@@ -23,5 +26,5 @@ def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
         assert go_on(tmp_path, monkeypatch) == sorted(EFFECTS + more)
     finally:
         delete_topics(kafka.bootstrap(), prefix_of(release))
-    if release == LAST:
+    if release != FIRST:
         assert "rebuilt" not in (tmp_path / "oncekeeper-data/nodes/n1/node.log").read_text()

@@ -18,6 +18,7 @@ import pytest
 from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
+from tests.support import old_rules
 from tests.support.releases import ROOT, Installation, build_wheel
 
 APP = """
@@ -57,6 +58,7 @@ def fail() -> None:
 def crash() -> None:
     os._exit(1)
 """
+APP += old_rules.APP
 SUBMIT = """
 import json
 from shop import *
@@ -79,7 +81,7 @@ print(json.dumps({name: str(handle.id) for name, handle in tasks.items()}))
 """
 WHILE_DOWN = """
 from shop import *
-from oncekeeper.node.console.store import BulkJob, Note, Store, View
+from oncekeeper.console.store import BulkJob, Note, Store, View
 with engine.begin() as transaction:
     first = send.submit_in(transaction, "emil")
     send.options(after=first).submit_in(transaction, "fay")
@@ -90,8 +92,8 @@ store.add_job(BulkJob(act="retry", line="state:dead", find={"state": "dead"}, by
 store.close()
 """
 QUESTIONS = ("status", "schedule list", "queue list", "access list", "deploy --list")
-OF_THE_MOMENT = {"due_in_ms", "oldest_ms_ago", "since_ms_ago", "running", "waiting"}
-"""Fields of answers that are measured, and not stored."""
+OF_THE_MOMENT = {"due_in_ms", "oldest_ms_ago", "since_ms_ago", "running", "waiting", "waited_ms", "summary"}
+"""Fields of answers that are measured or say how long ago something was, and are not stored."""
 
 
 def write(shop: Installation) -> None:
@@ -105,6 +107,7 @@ def write(shop: Installation) -> None:
     shop.says("keys", "new", "task.keys")
     (public,) = (word for word in shop.says("certs", "deployer").split() if word.endswith("="))
     shop.environment |= {"ONCEKEEPER_JOURNAL_ENTRIES_MAX": "200", "ONCEKEEPER_DEPLOY_KEYS": public}
+    shop.environment |= old_rules.NODES_SERVE
     shop.environment["SHOP_KEYS"] = (shop.project / "task.keys").read_text()  # a path would not move
     # Without TLS, because certificates end.
     shop.says(*"cluster up --app shop:app --nodes 1 --detach --no-tls --keys env:SHOP_KEYS".split())  # noqa: SIM905
@@ -118,7 +121,8 @@ def write(shop: Installation) -> None:
         eventually(
             "both end", lambda: [shop.ask("status")["tasks"][each] for each in ("dead", "suspect")] == [1, 1]
         )
-        told = {question: shop.ask(*question.split()) for question in QUESTIONS}
+        told = {"rules": old_rules.write(shop)}
+        told |= {question: shop.ask(*question.split()) for question in QUESTIONS}
         told |= {"tasks": {name: shop.ask("task", "show", each) for name, each in tasks.items()}}
         shop.says("backup", "create", "backup")
     finally:
@@ -140,11 +144,12 @@ def differences(then: object, now: object, path: str = "") -> list[str]:
     return [] if then == now else [f"{path}: {then!r} is now {now!r}"]
 
 
-def set_clock(folder: Path, monkeypatch: pytest.MonkeyPatch, epoch_s: float) -> None:
+def set_clock(folder: Path, monkeypatch: pytest.MonkeyPatch, epoch_s: float) -> Shim:
     clock = Shim(folder, "clock")
     clock.tell(wall_ns=int(epoch_s * 1e9) - time.time_ns())
     for name, value in clock.environment.items():
         monkeypatch.setenv(name, value)
+    return clock
 
 
 def give_free_ports(folder: Path) -> None:

@@ -24,6 +24,7 @@ from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
 from oncekeeper.chaos.harness.waiting import eventually
+from tests.support import old_rules
 from tests.support.cli_shop import oncekeeper, show_task
 from tests.support.kafka_broker import (
     ANSWER_S,
@@ -37,7 +38,7 @@ from tests.support.kafka_broker import (
 )
 from tests.support.old_data import differences, give_free_ports, set_clock
 from tests.support.postgres import running_postgres
-from tests.support.releases import FIRST, ROOT, Installation, build_wheel
+from tests.support.releases import FIRST, ROOT, Installation, build_wheel, has_rules
 
 APP = """
 import os
@@ -130,6 +131,9 @@ def prefix_of(release: str) -> str:
 
 def write(shop: Installation, release: str, server: str, stack: ExitStack) -> None:
     app = APP + REPLY if release != FIRST else re.sub(", outbox=engine|, keep_result=True", "", APP)
+    if has_rules(release):
+        app += old_rules.APP
+        shop.environment |= old_rules.NODES_SERVE
     (shop.project / "shop.py").write_text(app)
     if server == "kafka":
         kafka = started(shop.project.with_name("kafka"))
@@ -160,6 +164,8 @@ def write(shop: Installation, release: str, server: str, stack: ExitStack) -> No
         time.sleep(10)  # The node parks the suspect, commits its positions, and copies its history.
         told = {"tasks": {name: _shown(shop, each) for name, each in tasks.items()}}
         told["counts"] = shop.ask("status")["tasks"]
+        if has_rules(release):
+            told["rules"] = old_rules.write(shop)
     finally:
         shop.says("cluster", "down")
     shop.run(shop.python, "-c", WHILE_DOWN)
@@ -299,13 +305,18 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     the effects of both releases, sorted."""
     told = json.loads((folder / "told.json").read_text())
     tasks = told["tasks"]
-    set_clock(folder, monkeypatch, told["written_s"] + 60)
+    clock = set_clock(folder, monkeypatch, told["written_s"] + 60)
+    rules = told.get("rules", {})
+    for name, value in old_rules.NODES_SERVE.items() if rules else ():
+        monkeypatch.setenv(name, value)
     oncekeeper(folder, "cluster", "restored", "--nothing-ran")
     oncekeeper(folder, "cluster", "up", "--detach")
     try:
         for name, then in tasks.items():
             wanted = {field: then[field] for field in COMPARED if then.get(field) is not None}
             until_same(folder, then["id"], wanted, name)
+        for name, then in old_rules.lasting(rules).items() if rules else ():
+            until_same(folder, then["id"], then, name)
 
         (folder / "mended").touch()
         oncekeeper(folder, "submit", "shop.send", "--body", '{"to": "ann"}', "--key", "ann")
@@ -320,6 +331,9 @@ def go_on(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         waited = 3 if (folder / "postgresql.sql").exists() else 2  # submitted while the cluster was down
         executed = sum(told["counts"].values()) - 1 + waited + 1
         ended = dict.fromkeys(told["counts"], 0) | {"executed": executed, "cancelled": 1}
+        if rules:
+            old_rules.go_on(folder, rules, clock, told["written_s"])
+            ended = {state: count + old_rules.ENDED.get(state, 0) for state, count in ended.items()}
         eventually(f"the tasks are {ended}", lambda: oncekeeper(folder, "status")["tasks"] == ended)
     finally:
         oncekeeper(folder, "cluster", "down")

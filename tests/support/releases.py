@@ -14,8 +14,15 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FIRST, LAST = "107214b7", "ea6472ef"
+RELEASES = {"107214b7": "0.1.0", "ea6472ef": "0.1.1", "f5bdbb83": "0.2.0"}
+"""The commit and the version of each release, the oldest first. The second one calls itself 0.1.0, too."""
+FIRST, SECOND, *_, LAST = RELEASES
 TODAY = "today"
+
+
+def has_rules(release: str) -> bool:
+    """Whether it has the rules for each value, and all else that tests/support/old_rules.py stores."""
+    return release not in (FIRST, SECOND)
 
 
 def check_out(release: str, folder: Path, *paths: str) -> Path:
@@ -42,17 +49,19 @@ def build_wheel(release: str, folder: Path) -> Path:
 
 
 class Installation:
-    """A virtual environment with our own dependencies and without Oncekeeper, and a project that uses it."""
+    """A virtual environment without Oncekeeper, and a project that uses it. It has our own dependencies, or those
+    in the folder ``packages``."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, packages: Path | None = None) -> None:
         self.project = folder / "project"
         self.project.mkdir()
         self.python = folder / "env" / "bin" / "python"
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(folder)}
         self.environment |= {name: value for name, value in os.environ.items() if name == "ONCEKEEPER_PORTS"}
         self.run(sys.executable, "-m", "venv", "--without-pip", folder / "env")
-        site = next(folder.glob("env/lib/python3*/site-packages"))
-        for entry in Path(str(distribution("msgspec").locate_file(""))).iterdir():
+        self.site = site = next(folder.glob("env/lib/python3*/site-packages"))
+        ours = Path(str(distribution("msgspec").locate_file("")))
+        for entry in (*packages.iterdir(), ours / "pip") if packages else ours.iterdir():
             if "oncekeeper" not in entry.name and entry.suffix != ".pth" and entry.name != "__pycache__":
                 (site / entry.name).symlink_to(entry)
 

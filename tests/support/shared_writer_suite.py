@@ -17,7 +17,7 @@ from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.dedup.ids import id_text, parse_id
 from tests.support.real_cluster import RealCluster
-from tests.support.releases import LAST, check_out
+from tests.support.releases import SECOND, check_out
 
 PROGRAM = Path(__file__).with_name("single_submits.py")
 MIXED = ("delay", "after", "key", "plain")
@@ -119,9 +119,9 @@ def the_writer_and_its_node_are_killed(cluster: RealCluster) -> None:
 
 
 def old_and_new_programs_submit_the_same_keys(cluster: RealCluster, folder: Path) -> None:
-    """Only for a log that looks up keys. The last release stores each key in the partition of its hash."""
+    """Only for a log that looks up keys. Release 0.1.1 stores each key in the partition of its hash."""
     with Programs(cluster) as programs:
-        programs.start(*["key"] * 4, env={"PYTHONPATH": str(check_out(LAST, folder / LAST))})
+        programs.start(*["key"] * 4, env={"PYTHONPATH": str(check_out(SECOND, folder / SECOND))})
         for _ in range(2):
             programs.start(*["key"] * 4)
 

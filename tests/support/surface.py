@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import subprocess
 import sys
 import warnings
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.metadata import distribution
+from pathlib import Path
 from typing import get_overloads
 
 import typer
@@ -30,6 +32,8 @@ MODULES = {
     "oncekeeper.chaos.invariants.check": ["judge"],
     "oncekeeper.chaos.recording.file": ["read", "write"],
 }
+OF_DJANGO = dict.fromkeys(("oncekeeper.django", "oncekeeper.django.backend", "oncekeeper.django.testing"))
+"""These need Django's settings, which a process can have only once."""
 NO_BOUND = 2**63
 
 
@@ -41,6 +45,17 @@ def python_facts(modules):
             found = {name: getattr(module, name) for name in names or module.__all__ if hasattr(module, name)}
         for name, thing in found.items():
             yield from _thing(f"python {module_name}:{name}", thing)
+
+
+def django_facts(modules):
+    program = (
+        "import django.conf; django.conf.settings.configure(); from tests.support.surface import *;"
+        f"print(written(dict(python_facts({modules!r}))), end='')"
+    )
+    root = Path(__file__).parents[2]
+    return (
+        read(subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True)) if modules else {}
+    )
 
 
 def _thing(subject, thing) -> Iterator[tuple[str, str]]:
@@ -177,7 +192,7 @@ def plugin_facts(plugin):
         yield f"extra {extra}", ""
 
 
-def surface(modules=MODULES):
+def surface(modules=MODULES | OF_DJANGO):
     from oncekeeper.chaos import pytest_plugin
     from oncekeeper.chaos.bench import run as bench
     from oncekeeper.chaos.scenarios import catalog
@@ -190,7 +205,8 @@ def surface(modules=MODULES):
     settings = {each.name: each.metadata["setting"] for each in dataclasses.fields(NodeConfig)}
     return dict(
         [
-            *python_facts(modules),
+            *python_facts({name: modules[name] for name in modules.keys() - OF_DJANGO}),
+            *django_facts({name: modules[name] for name in modules.keys() & OF_DJANGO}).items(),
             *command_facts(typer.main.get_command(build())),
             *word_facts([*catalog.CATALOG, *catalog.MERGED], [*bench.GROUPS, *bench.REPLACED]),
             *setting_facts(settings),

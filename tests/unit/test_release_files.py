@@ -6,7 +6,10 @@ import re
 import tomllib
 from pathlib import Path
 
+from packaging.version import Version
+
 from oncekeeper.raft.ledger.versions import NEWEST
+from tests.support.releases import FIRST, RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -21,6 +24,25 @@ PROJECT = tomllib.loads(text("pyproject.toml"))["project"]
 def test_the_changelog_begins_with_this_version_and_its_ledger() -> None:
     newest = text("CHANGELOG.md").split("\n## ")[1]
     assert newest.startswith(f"{PROJECT['version']}\n\nLedger version {NEWEST}.")
+
+
+def test_each_release_has_its_own_version_and_this_tree_a_higher_one() -> None:
+    versions = [*RELEASES.values(), PROJECT["version"]]
+    assert versions == sorted(set(versions), key=Version), "raise `version` in pyproject.toml"
+    sections = text("CHANGELOG.md").split("\n## ")[1:]
+    assert [each.partition("\n")[0] for each in sections] == versions[::-1]
+    assert re.findall(r"(?m)^Ledger version \d+\. Commit `(\w+)`", text("CHANGELOG.md")) == [*RELEASES][::-1]
+
+
+def test_each_release_has_its_list_of_public_names_and_its_stored_data() -> None:
+    data = ROOT / "tests" / "data"
+    assert {each.stem for each in (data / "surface").iterdir()} == set(RELEASES)
+    wanted = {
+        f"written-by-{release}{server}.tar.xz"
+        for release in RELEASES.keys() - {FIRST}
+        for server in ("", "-in-kafka", "-in-postgresql")
+    }
+    assert wanted - {each.name for each in data.iterdir()} == set()
 
 
 def test_the_license_is_not_the_table_that_setuptools_will_refuse() -> None:

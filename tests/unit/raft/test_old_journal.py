@@ -9,6 +9,10 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.chaos.recording.replay import entries_of, replay
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.messages import FOR_THE_MACHINE, TOKEN_END
+from oncekeeper.raft.storage.journal import RaftJournal
+from oncekeeper.raft.storage.snapshot_store import SnapshotStore
 
 OLD_DATA = Path(__file__).resolve().parents[2] / "data" / "written-by-107214b.tar.xz"
 DIGESTS = {
@@ -23,6 +27,12 @@ AT_THE_END = {
     "n2": "e0444dec4952e6793f6e74aba89c64d1",
     "n3": "e0444dec4952e6793f6e74aba89c64d1",
 }
+OF_LEDGER_6 = {
+    "f5bdbb83": "2570152fa3a0c6e9880b276efc59fec1",
+    "f5bdbb83-in-kafka": "7d32383173a7b088fbaadbcc15008f0d",
+    "f5bdbb83-in-postgresql": "926e6413bea8569fed1ba60638926e66",
+}
+"""The digest at the end of each archive's journal, as commit f5bdbb83 computed it."""
 
 
 @pytest.mark.parametrize("node", AT_THE_END)
@@ -34,3 +44,23 @@ def test_an_old_journal_replays_to_the_same_digests(tmp_path: Path, node: str) -
     found = replay(entries, bloom_seed=cluster["bloom_seed"], upto=10**9, digests_at=DIGESTS)
     assert found.digests == DIGESTS
     assert found.ledger.digest().hex() == AT_THE_END[node]
+
+
+@pytest.mark.parametrize("archive", OF_LEDGER_6)
+def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
+    tmp_path: Path, archive: str
+) -> None:
+    shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{archive}.tar.xz"), tmp_path)
+    cluster = json.loads((tmp_path / "oncekeeper-data/cluster.json").read_text())
+    raft, ledger = tmp_path / "oncekeeper-data/nodes/n1/raft", Ledger(cluster["bloom_seed"])
+    if snapshot := SnapshotStore(raft / "snapshots", cluster_id=cluster["cluster_id"]).load():
+        ledger.restore(snapshot.state)
+        assert ledger.snapshot() == snapshot.state
+    journal = RaftJournal.open(str(raft / "journal"), cluster_id=cluster["cluster_id"])
+    try:
+        for command, index, _ in journal[:]:
+            if command[0] in FOR_THE_MACHINE and not (snapshot and index <= snapshot.index):
+                ledger.apply(index, command[TOKEN_END:])
+    finally:
+        journal._destroy()
+    assert (ledger.version, ledger.digest().hex()) == (6, OF_LEDGER_6[archive])
