@@ -3,6 +3,7 @@
 import ast
 import json
 import re
+import runpy
 import sqlite3
 import sys
 import tomllib
@@ -160,3 +161,12 @@ def test_no_statement_for_sqlite_needs_more_than_its_lowest_version():
         if isinstance(each, ast.Constant) and (newer := NEWER_SQL.search(str(each.value)))
     ]
     assert found == []
+
+
+@pytest.mark.parametrize(
+    ("file", "library"), [("django/__init__.py", "django"), ("celery/transport.py", "celery")]
+)
+def test_an_adapter_names_its_old_framework_when_it_is_imported(monkeypatch, file, library):
+    monkeypatch.setitem(LOWEST, library, "99")
+    with pytest.raises(TooOld, match=f"needs {library} 99 or newer"):
+        runpy.run_path(str(ROOT / "oncekeeper" / file))
