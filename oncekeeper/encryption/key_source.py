@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import shlex
+import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -71,6 +72,9 @@ class Source(NamedTuple):
 
     def _from_command(self) -> str:
         command = shlex.split(self.value)
+        # Running it would say "Permission denied" for a missing program, if PATH has a folder that is closed to us.
+        if command and os.sep not in command[0] and shutil.which(command[0]) is None:
+            raise ValueError(f"there is no program {command[0]} on PATH")
         ran = subprocess.run(
             command, capture_output=True, stdin=subprocess.DEVNULL, timeout=COMMAND_S, check=True
         )

@@ -190,7 +190,8 @@ def test_keys_come_from_the_environment_or_a_command(monkeypatch: pytest.MonkeyP
         ("file:short", "line 2 must be a key, which has 64 hexadecimal digits"),
         ("env:NO_SUCH_VARIABLE", "this process has no such environment variable"),
         ("command:false", "command:false: it did not end well"),
-        ("command:no-such-program", "No such file"),
+        ("command:no-such-program", "there is no program no-such-program on PATH"),
+        ("command:/no/such/program", "No such file"),
     ],
 )
 def test_a_source_that_has_no_keys_says_why_and_shows_no_secret(
