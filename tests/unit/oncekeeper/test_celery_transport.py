@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
 
-from oncekeeper import App, Client, CurrentTask, NoCluster, UnknownSubmit
+from oncekeeper import App, Client, CurrentTask, KeyConflict, NoCluster, UnknownSubmit
 from oncekeeper.celery import beat, bindings
 from oncekeeper.celery.clients import client_of
 from oncekeeper.celery.errors import NotSupported
@@ -75,10 +76,13 @@ def test_a_publish_that_is_repeated_stores_one_task(
     put, tries = Client._put, []
 
     def lose_answer(client: Client, batches: Any, *more: Any) -> Any:
-        tries.append(known := put(client, batches, *more))
-        if len(tries) <= lost_answers:
-            raise UnknownSubmit("no answer", batches[0].ids)
-        return known
+        tries.append(batches)
+        if len(tries) > lost_answers:
+            return put(client, batches, *more)
+        # A repeat in a later second has another time in its body, and so is a conflict. That answer is lost, too.
+        with suppress(KeyConflict):
+            put(client, batches, *more)
+        raise UnknownSubmit("no answer", batches[0].ids)
 
     monkeypatch.setattr(Client, "_put", lose_answer)
     if lost_answers == 1:
