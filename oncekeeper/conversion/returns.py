@@ -29,6 +29,7 @@ from oncekeeper.conversion.values import (
     safe_types,
     worst_change,
 )
+from oncekeeper.conversion.zones import lost_zone, may_have_times
 from oncekeeper.errors import UnencodableResult
 
 _log = logging.getLogger("oncekeeper.worker")
@@ -49,6 +50,7 @@ class Returns:
         self._is_exact = is_exact(self._kind)
         self._keeps_plain = keeps_plain(self._kind)
         self._safe = safe_types(self._kind)
+        self._is_timed = self._is_tagged or may_have_times(self._kind)
         self._has_warned = False
 
     def encode(self, value: object) -> bytes:
@@ -81,9 +83,9 @@ class Returns:
             arrived = self._typed(plain)
         except Exception:  # noqa: BLE001 - the result's class may raise anything; then callers get plain JSON
             return worst_change(value, plain, ANY)
-        if self._is_exact and are_equal(value, arrived):
-            return None
-        return worst_change(value, arrived, self._kind)
+        is_equal = self._is_exact and are_equal(value, arrived)
+        change = None if is_equal else worst_change(value, arrived, self._kind)
+        return change or (lost_zone(value, arrived) if self._is_timed and not self._has_warned else None)
 
     def _typed(self, plain: Any) -> Any:
         if self._is_tagged:

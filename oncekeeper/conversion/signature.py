@@ -39,6 +39,7 @@ from oncekeeper.conversion.values import (
     safe_types,
     worst_change,
 )
+from oncekeeper.conversion.zones import lost_zone, may_have_times, zones_in
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import BODY_BYTES_MAX, check_body
@@ -107,6 +108,9 @@ class Signature:
         self._is_exact, self._safe = is_exact(every), safe_types(every)
         self._plain_fields = {field for field, kind in self._kinds.items() if keeps_plain(kind)}
         self._warned: set[str] = set()
+        timed = {field for field, kind in self._kinds.items() if not is_foreign and may_have_times(kind)}
+        self._timed = timed | self._tagged
+        """The fields whose times may lose their zones. In other fields, a time arrives as a text."""
         self._bound_shape: tuple[object, ...] = ()
         """The number of positional arguments and the keywords of the last valid call. Most calls have the same."""
 
@@ -218,6 +222,7 @@ class Signature:
             # Usually all arguments are given in the declared order. This quick comparison is then enough.
             or (
                 self._is_exact
+                and (self._timed <= self._warned or not zones_in(named))
                 and are_equal([tuple(values.values()) for values in named], list(map(self._values, arrived)))
             )
             or (self._plain_fields == self._kinds.keys() and is_plain(named))
@@ -315,11 +320,14 @@ class Signature:
         return "arguments"
 
     def _change(self, name: str, value: object, arrived: object) -> Change | None:
-        if type(value) in self._safe or (self._is_exact and are_equal(value, arrived)):
+        field = self._field(name)
+        if type(value) in self._safe or (field in self._plain_fields and is_plain([value])):
             return None
-        if self._field(name) in self._plain_fields and is_plain([value]):
-            return None
-        return worst_change(value, arrived, self._kinds[self._field(name)])
+        is_equal = self._is_exact and are_equal(value, arrived)
+        change = None if is_equal else worst_change(value, arrived, self._kinds[field])
+        if change is None and field in self._timed and field not in self._warned:
+            return lost_zone(value, arrived)
+        return change
 
     def _drifts(self, name: str, body: bytes, arrived: Mapping[str, Any]) -> bool:
         """Whether a class computes a field from itself, as ``cents *= 100`` does. Two cases do not count: a class

@@ -2,6 +2,9 @@
 
 Such a value is written as ``{"$type": "datetime", "value": "2026-01-31T12:00:00Z"}``. Only the types in the tables
 below are read back, so a body cannot make a worker import or build anything else.
+
+A time in a zone whose clocks change also has ``"zone": "Europe/Berlin"``. Workers of earlier releases ignore that
+field, and give the handler the fixed offset.
 """
 
 from __future__ import annotations
@@ -9,13 +12,15 @@ from __future__ import annotations
 import math
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 from msgspec import inspect as kinds
 
 from oncekeeper.conversion.values import kinds_in
+from oncekeeper.conversion.zones import has_changing_offset
 from oncekeeper.text.cutting import quoted
 
 _TAG = "$type"
@@ -23,6 +28,7 @@ _TEXTS: dict[str, type] = {
     each.__name__: each for each in (datetime, date, time, timedelta, Decimal, UUID, bytes, bytearray)
 }
 _ARRAYS: dict[str, type] = {each.__name__: each for each in (tuple, set, frozenset)}
+_WithOffset = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 def is_loose(kind: kinds.Type) -> bool:
@@ -49,6 +55,13 @@ def tag(value: Any) -> Any:
         return {_TAG: "dict", "value": [[tag(key), tag(each)] for key, each in value.items()]}
     if _ARRAYS.get(kind.__name__) is kind:
         return {_TAG: kind.__name__, "value": list(map(tag, value))}
+    if (
+        kind is datetime
+        and isinstance(value.tzinfo, ZoneInfo)
+        and value.tzinfo.key
+        and has_changing_offset(value)
+    ):
+        return {_TAG: "datetime", "value": value, "zone": value.tzinfo.key}
     if _TEXTS.get(kind.__name__) is kind:
         return {_TAG: kind.__name__, "value": value}
     if isinstance(value, float) and not math.isfinite(value):
@@ -71,6 +84,22 @@ def untag(plain: Any) -> Any:
         return float(msgspec.convert(value, str))
     if name in _ARRAYS:
         return _ARRAYS[name](map(untag, msgspec.convert(value, list)))
+    if name == "datetime" and "zone" in plain:
+        return _in_zone(msgspec.convert(value, _WithOffset), msgspec.convert(plain["zone"], str))
     if name in _TEXTS:
         return msgspec.convert(value, _TEXTS[name])
     raise ValueError(f"{_TAG} must name a type that can be kept, not {quoted(name, 40)}")
+
+
+def _in_zone(moment: datetime, name: str) -> datetime:
+    try:
+        zone = ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise ValueError(
+            f"this machine does not know the time zone {quoted(name, 40)}: update tzdata"
+        ) from None
+    # astimezone would change a time that the clocks skip. It is for a machine that has other rules for this zone.
+    same = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    return next((each for each in same if each.utcoffset() == moment.utcoffset()), None) or moment.astimezone(
+        zone
+    )

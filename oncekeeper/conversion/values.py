@@ -13,7 +13,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 import math
-from collections import UserString
+import re
+from collections import UserString, deque
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import lru_cache
@@ -51,7 +52,7 @@ class Harm(enum.IntEnum):
     REBUILT = 2
     """A class has changed a field when the object was built again, in a validator or in ``__post_init__``."""
     PART = 3
-    """A part is missing, or cannot be found under its key."""
+    """A part is missing."""
     WRONG = 4
     """Another value arrives."""
 
@@ -162,14 +163,13 @@ class _Place(NamedTuple):
 
 def worst_change(given: Any, arrived: Any, kind: kinds.Type) -> Change | None:
     """Returns the worst change between a value and what has arrived of it under the hint ``kind``."""
-    is_hinted = not isinstance(_member(kind, arrived), kinds.AnyType)
-    if not is_hinted and is_plain([given]):
+    if isinstance(_member(kind, arrived), kinds.AnyType) and is_plain([given]):
         return None
     worst = None
     left = [_Place(given, arrived, kind)]  # a list and no recursion, because values may be nested deeply
     while left:
         place = left.pop()
-        for found in _look(place, is_hinted):
+        for found in _look(place):
             if isinstance(found, Change):
                 if worst is None or found.harm > worst.harm:
                     worst = Change(found.harm, place.path + found.rule)
@@ -182,7 +182,7 @@ def _is_same_atom(given: object, arrived: object) -> bool:
     return type(given) is type(arrived) and type(given) in ATOMS and given == arrived
 
 
-def _look(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:
+def _look(place: _Place) -> Iterator[Change | _Place]:
     """Yields the changes at one place, and the places inside of it."""
     given, arrived = place.given, place.arrived
     kind = _member(place.kind, arrived)
@@ -192,7 +192,7 @@ def _look(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:
         )
     if is_model(type(arrived)) and (root := without_root(arrived)) is not arrived:
         arrived, kind = root, _kind_of(type(arrived).model_fields["root"].annotation)
-    given = without_root(given)
+    given, arrived = (list(each) if type(each) is deque else each for each in (without_root(given), arrived))
     if isinstance(given, enum.Enum) and not isinstance(arrived, enum.Enum):
         given = given.value
     if isinstance(given, msgspec.Struct) and isinstance(arrived, _ARRAYS):
@@ -201,8 +201,8 @@ def _look(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:
     if isinstance(given, _ARRAYS) and isinstance(arrived, _ARRAYS):
         yield from _items(place)
     elif isinstance(given, dict) and isinstance(arrived, dict) and not isinstance(kind, kinds.TypedDictType):
-        yield from _entries(place, is_hinted)
-    elif (here := _fields(given)) is not None and (there := _fields(arrived)) is not None:
+        yield from _entries(place)
+    elif (here := fields_by_name(given)) is not None and (there := fields_by_name(arrived)) is not None:
         yield from _record(place, here, there)
     elif change := _leaf(place):
         yield change
@@ -262,7 +262,7 @@ def _form_of(value: object) -> bytes:
         return repr(value).encode()  # a type that only pydantic can encode
 
 
-def _entries(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:
+def _entries(place: _Place) -> Iterator[Change | _Place]:
     given, arrived, kind, path, is_kept = place
     keys, values = _inner(kind, "key_type"), _inner(kind, "value_type")
     if len(given) > len(arrived):
@@ -272,17 +272,20 @@ def _entries(place: _Place, is_hinted: bool) -> Iterator[Change | _Place]:
         return
     is_in_order = not all(key in arrived for key in given)  # a key has changed, but not its place
     for (key, value), key_there in zip(given.items(), arrived if is_in_order else given, strict=False):
-        if is_hinted and isinstance(key, (int, float)) and isinstance(key_there, str):
-            remedy = f"declare the type of the keys, as in dict[{type(key).__name__}, ...]"
-            yield Change(Harm.PART, f"the key {key!r} would arrive as the text {key_there!r}: {remedy}")
-        elif isinstance(key, (int, float)) and isinstance(key_there, str):
-            yield Change(Harm.FORM, f"the key {key!r} arrives as a text, because no type hint names its type")
+        if isinstance(key, (int, float)) and isinstance(key_there, str):
+            # No refusal: a handler that passes the value on as JSON gets the same result as in a direct call.
+            why = (
+                "as its type hint says"
+                if isinstance(keys, kinds.StrType)
+                else "because no type hint names its type"
+            )
+            yield Change(Harm.FORM, f"the key {key!r} arrives as a text, {why}")
         elif type(key) is not str or type(key_there) is not str:
             yield _Place(key, key_there, keys, path, is_kept)
         yield _Place(value, arrived[key_there], values, path, is_kept)
 
 
-def _fields(value: Any) -> Mapping[Any, Any] | None:
+def fields_by_name(value: Any) -> Mapping[Any, Any] | None:
     """Returns the fields of a dict or an object by their names in JSON; None for any other value."""
     if isinstance(value, dict):
         return value
@@ -354,7 +357,9 @@ def _leaf(place: _Place) -> Change | None:
     if are_equal(given, arrived):
         return None
     if hasattr(given, "get_secret_value"):
-        return Change(Harm.PART, "a secret would arrive as asterisks: tasks are stored as plain text")
+        if not hasattr(arrived, "get_secret_value") and not re.fullmatch(r"(b?')?\*+'?", str(arrived)):
+            return None  # its model has a serializer that writes the secret itself
+        return Change(Harm.WRONG, "a secret would arrive as asterisks: tasks are stored as plain text")
     if isinstance(given, _BYTES) and not isinstance(kind, kinds.AnyType):
         if isinstance(arrived, str) and arrived.encode() == given:
             return None  # pydantic reads and writes bytes as UTF-8

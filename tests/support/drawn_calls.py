@@ -17,6 +17,7 @@ from decimal import Decimal
 from random import Random
 from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 from django.utils.functional import Promise, lazystr
@@ -78,9 +79,11 @@ class Customer(BaseModel):
 MISSING, LOCK = object(), threading.Lock()
 NAN, INF = float("nan"), float("inf")
 WHEN = datetime(2026, 3, 4, 5, 6, 7, 8, UTC)
+IN_A_ZONE = WHEN.astimezone(ZoneInfo("Europe/Rome"))
 PLAIN: list[Any] = [None, True, 7, 2**70, -0.5, "", "deadbeef", "ü\n", [1, [2]], {"a": {"b": None}}]
 RICH: list[Any] = [
     WHEN,
+    IN_A_ZONE,
     Decimal("1.10"),
     UUID(int=5),
     b"ana@example.org",
@@ -115,7 +118,7 @@ LEAVES = [
     Type(float, [0.1, -1e300], [NAN, INF], True),
     Type(str, ["", "ü\n", SafeString("<b>"), lazystr("hello")], [b"ana@example.org", "\ud800", 7], True),
     Type(bytes, [b"", b"\xff\x00"], ["deadbeef"], True),
-    Type(datetime, [WHEN, WHEN.replace(tzinfo=None)], [WHEN.date()], True),
+    Type(datetime, [WHEN, WHEN.replace(tzinfo=None)], [WHEN.date(), IN_A_ZONE], True),
     Type(date, [WHEN.date()], [WHEN], True),
     Type(timedelta, [timedelta(days=-1, microseconds=1)], [], True),
     Type(Decimal, [Decimal("1.10"), Decimal("NaN")], [b"\xd7m\xf8"], True),
@@ -178,7 +181,8 @@ def described(value: Any) -> str:
     elif dataclasses.is_dataclass(value) or isinstance(value, BaseModel):
         parts = [described(vars(value))]
     else:
-        return value.isoformat() + " as a time" if isinstance(value, datetime) else ascii(value)
+        zone = getattr(getattr(value, "tzinfo", None), "key", "")
+        return f"{value.isoformat()}{zone} as a time" if isinstance(value, datetime) else ascii(value)
     return f"{type(value).__name__}({', '.join(parts)})"
 
 

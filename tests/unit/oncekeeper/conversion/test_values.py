@@ -7,22 +7,30 @@ import dataclasses
 import math
 import time
 import warnings
+from collections import deque
 from datetime import UTC, datetime
 from decimal import Decimal
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
-from pydantic import BaseModel, field_validator
+from pydantic import BaseModel, PlainSerializer, SecretBytes, SecretStr, field_validator
 
 from oncekeeper import App, InvalidTask, UnencodableResult
 from oncekeeper.conversion.signature import Signature
 from tests.support.drawn_calls import Event, Line, Paid, Price
 
 WHEN = datetime(2026, 1, 2, tzinfo=UTC)
+ROME = ZoneInfo("Europe/Rome")
+IN_ROME = [
+    datetime(2026, 10, 24, 9, tzinfo=ROME),
+    datetime(2026, 10, 25, 2, 30, tzinfo=ROME),  # this hour happens twice
+    datetime(2026, 10, 25, 2, 30, tzinfo=ROME, fold=1),
+    datetime(2026, 3, 29, 2, 30, tzinfo=ROME),  # the clocks skip this hour
+]
 
 
 def signature_for(hint: Any, keep_types: bool = False) -> Signature:
@@ -62,6 +70,20 @@ class Refund(Event):
     pass
 
 
+class Meeting(BaseModel):
+    at: datetime
+
+
+class Account(BaseModel):
+    password: SecretStr = SecretStr("")
+    key: SecretBytes = SecretBytes(b"")
+    former: deque[SecretStr] = deque()
+
+
+class OpenAccount(BaseModel):
+    password: Annotated[SecretStr, PlainSerializer(SecretStr.get_secret_value)]
+
+
 class Login(BaseModel):
     name: str
 
@@ -78,8 +100,7 @@ class Login(BaseModel):
         (set[str], {b"ana"}, "expected str, got bytes"),
         (Login, {"name": b"ana"}, "expected str, got bytes"),
         (bytes, "deadbeef", "expected bytes, got str"),
-        (dict, {1: 2}, "the key 1 would arrive as the text '1'"),
-        (dict[str, Any], {"a": {1: 2}}, "the key 1 would arrive as the text '1'"),
+        (dict, {1: "a", "1": "b"}, "2 keys would arrive as 1"),
         (Any, {1: "a", "1": "b"}, "2 keys would arrive as 1"),
         (Price, Price(3), "its class changes it each time that it is built"),
         (Positive, {"count": -1}, "no such count"),
@@ -104,11 +125,7 @@ def test_a_value_that_would_arrive_as_another_is_refused(hint: Any, value: Any, 
         (Event, {"order": 1}, Event(1)),
         (Price, {"cents": 3}, Price(3)),
         (Login, {"name": "Ana"}, Login(name="ana")),
-        (
-            datetime,
-            datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Rome")),  # this hour happens twice
-            datetime(2026, 10, 25, 0, 30, tzinfo=UTC),
-        ),
+        (datetime, WHEN.astimezone(ZoneInfo("UTC")), WHEN),
     ],
 )
 @pytest.mark.filterwarnings("error::UserWarning")
@@ -123,6 +140,13 @@ def test_a_value_is_converted_to_the_declared_type(hint: Any, value: Any, arrive
         (Any, b"a", "bytes arrives as a value of type str"),
         (Any | None, b"a", "bytes arrives as a value of type str"),
         (Any, {1: 2}, "the key 1 arrives as a text"),
+        (dict, {1: 2}, "the key 1 arrives as a text"),
+        (dict[str, Any], {"by_status": {200: 2}}, "the key 200 arrives as a text.*keep_types=True"),
+        (dict[str, int], {200: 2}, "the key 200 arrives as a text, as its type hint says"),
+        (datetime, IN_ROME[0], "without its zone"),
+        (datetime, IN_ROME[1], "without its zone"),
+        (dict[str, list[datetime]], {"a": IN_ROME[:1]}, "without its zone"),
+        (Meeting, Meeting(at=IN_ROME[0]), "without its zone"),
         (dict, {"sum": Decimal(1)}, "Decimal arrives as a value of type str"),
         (Event, Refund(1), "Refund arrives as a value of type Event"),
         (Stamped, Stamped(), "would arrive as another one"),
@@ -162,8 +186,52 @@ def test_types_are_kept_on_request(hint: Any) -> None:
     assert repr(sent(signature, value)) == repr(returned(signature, value)) == repr(value)
 
 
+@pytest.mark.parametrize("at", IN_ROME, ids=str)
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_a_zone_is_kept_on_request_in_a_field_that_earlier_releases_ignore(at: datetime) -> None:
+    signature = signature_for(Any, keep_types=True)
+    assert repr(sent(signature, at)) == repr(returned(signature, at)) == repr(at)
+    written = {"$type": "datetime", "value": at.isoformat(), "zone": "Europe/Rome"}
+    assert msgspec.json.decode(signature.encode({"value": at})) == {"value": written}
+
+
+@pytest.mark.parametrize("keep_types", [False, True])
+def test_a_zone_that_is_not_kept_is_told_of_and_the_instant_stays(keep_types: bool, caplog: Any) -> None:
+    signature = signature_for(datetime, keep_types)
+    with pytest.warns(UserWarning, match="without its zone"):
+        arrived = [sent(signature, at).timestamp() for at in IN_ROME]
+    assert (
+        arrived
+        == [returned(signature, at).timestamp() for at in IN_ROME]
+        == [at.timestamp() for at in IN_ROME]
+    )
+    (line,) = caplog.messages
+    assert "without its zone" in line
+
+
+@pytest.mark.parametrize("hint", [Account, Any, dict])
+@pytest.mark.parametrize("fields", [{"password": "hunter2"}, {"key": b"hunter2"}, {"former": ["hunter2"]}])
+def test_a_secret_in_a_result_never_arrives_as_asterisks(hint: Any, fields: Any) -> None:
+    with pytest.raises(UnencodableResult, match="a secret would arrive as asterisks"):
+        returned(signature_for(hint), Account(**fields))
+
+
+def test_a_secret_that_its_model_writes_out_arrives() -> None:
+    account = OpenAccount(password="hunter2")
+    assert returned(signature_for(OpenAccount), account) == account
+    assert returned(signature_for(Any), account) == {"password": "hunter2"}
+    assert returned(signature_for(Any), Account()) == {"password": "", "key": "", "former": []}
+
+
 @pytest.mark.parametrize(
-    "text", [b'{"$type":"os.system","value":"ls"}', b'{"$type":[]}', b'{"$type":"set","value":[[]]}', b"7"]
+    "text",
+    [
+        b'{"$type":"datetime","value":"2026-01-02T00:00:00Z","zone":"../x"}',
+        b'{"$type":"os.system","value":"ls"}',
+        b'{"$type":[]}',
+        b'{"$type":"set","value":[[]]}',
+        b"7",
+    ],
 )
 def test_a_body_with_a_wrong_tag_is_refused(text: bytes) -> None:
     with pytest.raises(InvalidTask, match="take: value: "):
