@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from oncekeeper.cli.options import JsonOption
+from oncekeeper.cli.options import seconds as in_seconds
 from oncekeeper.cli.output import BAD_USAGE, DONE, CliError, note, print_json, print_table
 
 TASKS_MIN, TASKS_MAX = 100, 10_000_000
@@ -37,7 +38,9 @@ def bench(
     seconds: Annotated[
         float | None,
         typer.Option(
-            "--seconds", help="How long the programs submit in a case of live traffic; by default 3."
+            "--seconds",
+            parser=in_seconds,
+            help="How long the programs submit in a case of live traffic; by default 3.",
         ),
     ] = None,
     rounds: Annotated[

@@ -57,6 +57,8 @@ def _read(name: str, source: str) -> Place | None:
             f"{source} begins with a quotation mark. Write it without quotes: `docker --env-file` and "
             "`env $(cat FILE)` take them as part of the value"
         )
+    if re.search(r"\s(#|[A-Z_]+=)", name) and not os.path.lexists(os.path.expanduser(name)):
+        raise NoCluster(f"{source} has a comment or another variable after it: give each a line of its own")
     if _HTTP.match(name):
         return _urls(items_in(name), source)
     if name.startswith(SCHEME):
@@ -71,8 +73,6 @@ def _read(name: str, source: str) -> Place | None:
         raise NoCluster(f"{source}: each address must begin with https://, or http:// without TLS")
     if not name.isprintable() and not os.path.lexists(name):
         raise NoCluster(f"{source} has a line break or an invisible character in it: type it anew")
-    if re.search(r"\s(#|[A-Z_]+=)", name) and not os.path.lexists(os.path.expanduser(name)):
-        raise NoCluster(f"{source} has a comment or another variable after it: give each a line of its own")
     return _directory(name)
 
 

@@ -2,8 +2,8 @@
 understand a variable alike.
 
 Variables often come from files, and `env $(cat FILE)`, `docker --env-file` and Kubernetes pass on what a shell
-would remove: line ends, quotes, and the byte order mark before the first name. Errors never quote a value, which
-may be a secret.
+would remove: line ends, quotes, comments, and the byte order mark before the first name. Errors never quote a
+value, which may be a secret.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ PREFIX = "ONCEKEEPER_"
 _MARK = "\ufeff"
 # Not the padding of base64, as in a certificate of several lines that ends with "QQ==".
 _NEXT_VARIABLE = re.compile(r"[\r\n]\s*(?:export\s+)?([A-Z_][A-Z0-9_]*)=[^=\s]")
+_COMMENT = re.compile(r"(?<=[^\s])[ \t]+# ")
 # With spaces inside, the quotes may be those of a command.
 _QUOTED_WORD = re.compile(r"""(["'])([^\s"']*)\1""")
 
@@ -27,8 +28,8 @@ def variable(
     refusal: Callable[[str], Exception] = ValueError,
     is_password: bool = False,
 ) -> str:
-    """Returns the value without spaces and line ends around it, and without the quotes around one word; "" if the
-    variable is not set. A password loses only its line ends, because it may have any other character.
+    """Returns the value without spaces and line ends around it, a comment after it, and the quotes around one
+    word; "" if the variable is not set. A password loses only its line ends: it may have any other character.
 
     Raises ``refusal`` if the value has swallowed the next lines of its file.
     """
@@ -42,6 +43,8 @@ def variable(
     if is_password:
         return value.strip("\r\n")
     value = value.strip().removeprefix(_MARK)
+    if "\n" not in value and (comment := _COMMENT.search(value)) and not os.path.lexists(value):
+        value = value[: comment.start()]
     return found[2] if (found := _QUOTED_WORD.fullmatch(value)) else value
 
 

@@ -30,6 +30,7 @@ PASSED_ON = {
     "a byte order mark": lambda name, value: ("\ufeff" + name, value + "\r"),
     "a space at the end": lambda name, value: (name, value + " "),
     "quotes": lambda name, value: (name, f'"{value}"\r'),
+    "a comment": lambda name, value: (name, f'"{value}"  # since May'),
     "single quotes": lambda name, value: (name, f"'{value}'"),
 }
 
@@ -73,7 +74,7 @@ def test_a_password_loses_its_line_end_and_nothing_else():
     assert found.get("sasl.password") == ' "a b" '
 
 
-@pytest.mark.parametrize("between", ["\r", "\n", "\r\nexport ", " ", " # "], ids=ascii)
+@pytest.mark.parametrize("between", ["\r", "\n", "\r\nexport ", " ", " #"], ids=ascii)
 @pytest.mark.parametrize(
     "first", ["CLUSTER=https://a:1", "CLUSTER=data", "CLUSTER=oncekeeper://a:1", "CA=ca.pem", "TOKEN=t"]
 )

@@ -1,0 +1,142 @@
+"""Each kind of input has one reader. These tests find code and options that read such input in a way of their own.
+
+If one fails, use the reader that it names. Add an exception only for text that a program has written."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from typer.main import get_command
+
+from oncekeeper.cli import options
+from oncekeeper.cli.program import build, run
+from tests.support.imports import sources
+
+ROOT = Path(__file__).parents[2]
+# Variables that Python, shells or we ourselves set. Nobody types them.
+_OTHERS_VARIABLES = "PWD|PATH|PYTHON[A-Z]+|ENVIRONMENT_VARIABLE|BOOT_ID_VARIABLE"
+_TESTED_FOR = ("PYTEST_VERSION", "_ONCEKEEPER_COMPLETE")
+
+
+class Kind(NamedTuple):
+    bypass: str
+    """Matches code that reads this kind of input."""
+    example: str
+    allowed: str
+    """The files of the reader, and those whose text a program has written."""
+
+
+KINDS = {
+    "text/variables.py": Kind(
+        rf"""environ(\.get\(|\.items\(|\[(?!.*\] = ))(?!['"]?({_OTHERS_VARIABLES})\b)|getenv\(|envvar="""
+        rf"""| in os\.environ(?<!{_TESTED_FOR[0]}" in os\.environ)(?<!{_TESTED_FOR[1]}" in os\.environ)""",
+        "os.environ.get('ONCEKEEPER_CLUSTER')",
+        "oncekeeper/text/variables.py node/__main__.py",  # the second only hides SSL_CERT_FILE for a moment
+    ),
+    "text/lists.py": Kind(
+        r'\.split\(","\)',
+        'queues.split(",")',
+        """node/cluster/cores.py node/operations/search_history.py
+        node/operations/value_of_task.py oncekeeper/connection/discovery.py oncekeeper/declarations/per_value.py
+        oncekeeper/declarations/value_fields.py oncekeeper/message/calls.py oncekeeper/message/value_keys.py
+        oncekeeper/encryption/key_source.py oncekeeper/sql/engines.py oncekeeper/text/cron_lines.py""",
+    ),
+    "text/moments.py": Kind(
+        r"\.(fromisoformat|strptime)\(",
+        "datetime.fromisoformat(typed)",
+        """oncekeeper/text/moments.py cli/logs.py cli/task_page.py oncekeeper/celery/control.py
+        oncekeeper/celery/message.py oncekeeper/django/backend_results.py""",
+    ),
+    "schedules.py": Kind(r"CronSim\(", "CronSim(line, now)", "oncekeeper/schedules.py"),
+    "text/text_files.py": Kind(
+        r"""tomllib\.load|json\.load\(|configparser|sys\.stdin\.read(lines)?\(| in sys\.stdin\b"""
+        r"""|\.read_text\((?!"ascii"|errors=)""",
+        "Path(file).read_text()",
+        "oncekeeper/text/text_files.py cli/console.py oncekeeper/log/postgresql/lives.py",
+    ),
+    "connection/cluster_names.py": Kind(
+        r"(Path|os\.path\.\w+)\((cluster|dir)\)|cluster\.(startswith|split|strip)\(",
+        "Path(cluster)",
+        "",
+    ),
+}
+
+
+def bypasses(source):
+    """Yields the readers that the source passes by, each with the line."""
+    for name, kind in KINDS.items():
+        for found in re.finditer(kind.bypass, source):
+            before = source[: found.start()]
+            if not re.search(
+                r"/proc|process / |int\(", before.rpartition("\n")[2]
+            ):  # the kernel writes these files
+                yield name, before.count("\n") + 1
+
+
+@pytest.mark.parametrize("reader", KINDS)
+def test_a_bypass_is_noticed(reader):
+    assert list(bypasses(KINDS[reader].example)) == [(reader, 1)]
+
+
+def test_no_file_passes_by_a_reader():
+    files = {str(path.relative_to(ROOT)): path.read_text("utf-8") for path in sources(ROOT)}
+    found = [
+        f"{file}:{line}: use oncekeeper/{reader}"
+        for file, source in files.items()
+        # The tools that attack the product read what they have written, and the example is a user's program.
+        if not file.startswith(("chaos/", "oncekeeper/examples/"))
+        for reader, line in bypasses(source)
+        if file not in KINDS[reader].allowed.split()
+    ]
+    assert not found, "\n".join(found)
+
+
+@pytest.fixture(scope="module")
+def parameters():
+    """Each option and argument of each command, with the words of the command."""
+    found, left = [], [((), get_command(build(None)))]
+    for words, command in left:
+        found += [(words, each) for each in command.params]
+        left += [((*words, name), each) for name, each in getattr(command, "commands", {}).items()]
+    return found
+
+
+def test_each_option_for_a_size_or_a_duration_takes_units(parameters):
+    asked = {}
+    for words, each in parameters:
+        if re.search("bytes|memory|size", each.name):
+            asked[*words, each.name] = each, "2GiB", options.size("2GiB")
+        elif not getattr(each, "is_flag", False) and (
+            each.type.name == "float" or re.search("timeout|seconds|wait|drain|_m?s$", each.name)
+        ):
+            asked[*words, each.name] = each, "1m30s", 90
+
+    def read(parameter, text):
+        try:
+            return parameter.type.convert(text, parameter, None)
+        except Exception as error:  # noqa: BLE001 - the comparison shows it
+            return error
+
+    assert {("worker", "memory_bytes"), ("cluster", "up", "timeout")} <= asked.keys()
+    assert {name: read(each, text) for name, (each, text, _) in asked.items()} == {
+        name: value for name, (_, _, value) in asked.items()
+    }
+
+
+def test_each_list_of_ids_is_read_by_the_same_rules(parameters, capsys, monkeypatch):
+    """Only the shared reader knows that 1,115 may be one id or two."""
+    monkeypatch.setenv("ONCEKEEPER_CLUSTER", "http://127.0.0.1:1")  # no request is sent
+    monkeypatch.setenv("ONCEKEEPER_TOKEN", "t")
+    needed = {
+        "reschedule": ["--delay", "1h"],
+        "close": ["--reason", "old"],
+        "rule": ["--executed", "--reason", "seen"],
+    }
+    commands = [words for words, each in parameters if each.name.endswith("ids")]
+    assert ("task", "cancel") in commands
+    for words in commands:
+        assert run([*words, "1,115", *needed.get(words[-1], ())]) == 2, words
+        assert "write 1115 or 1 115" in capsys.readouterr().err, words
