@@ -165,7 +165,7 @@ class AttemptRunner:
             return None
         try:
             return HeldResult(TaskResult(task.id, task.handler, self._handler.encode_result(value)))
-        except Exception:  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
+        except (Exception, SystemExit):  # noqa: BLE001 - ``_returned`` gets the same error, and knows what it means
             return None
 
     def _check_on_loop(self, task: CurrentTask, arguments: Any) -> Callable[[], bool | None]:
@@ -239,7 +239,7 @@ class AttemptRunner:
                 owned.update_notes()
             raise CommitUnknown(f"task {task.id_text}: the connection was lost in the COMMIT")
         try:
-            refusal = self._handler.keep(task, value.value if isinstance(value, Noted) else value)
+            refusal = self._handler.keep(task, value.value if type(value) is Noted else value)
         except Exception as error:
             raise not_stored(error) from error
         if refusal:
@@ -323,7 +323,7 @@ def _store(task: CurrentTask, owned: OwnedTasks) -> None:
 
 
 def _with_note(value: Any, note: str) -> Noted:
-    return Noted(value.value, f"{value.note}; {note}") if isinstance(value, Noted) else Noted(value, note)
+    return Noted(value.value, f"{value.note}; {note}") if type(value) is Noted else Noted(value, note)
 
 
 def _take_owned(attempt: RunningAttempt) -> OwnedTasks | None:
@@ -358,7 +358,8 @@ def _tell_dropped(error: BaseException, tasks: str) -> None:
             tasks,
         )
     elif not issubclass(type(error), InDoubt):
-        remark = f"dropped {tasks} that it had submitted; options(submit_now=True) would keep them"
+        # No advice on how to keep them: they may follow up on an effect that never happened.
+        remark = f"dropped {tasks} that it had submitted, because they exist only if it succeeds"
         _log.warning("it raised, which %s", remark)
         add_remark(error, f"That {remark}")
 

@@ -774,7 +774,7 @@ def test_a_handler_that_submits_for_long_or_in_vain_is_told_so(
         oncekeeper_cluster.run_until_idle()
     late, dropped = caplog.messages
     assert late.startswith("shop.listen has been submitting tasks for more than")
-    told = "dropped 4 tasks (shop.pack) that it had submitted; options(submit_now=True) would keep them"
+    told = "dropped 4 tasks (shop.pack) that it had submitted, because they exist only if it succeeds"
     assert dropped == f"it raised, which {told}"
     assert f"ConnectionError. That {told}" in " ".join(handle.why()["story"])
 
