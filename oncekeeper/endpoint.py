@@ -27,7 +27,7 @@ from oncekeeper.errors import AlreadyExecuted, InDoubt
 from oncekeeper.foreign import Foreign, ForeignError, result_of
 from oncekeeper.foreign.endpoint_answers import ALREADY_DONE, FAILED, MARK, is_own
 from oncekeeper.message.envelope import BODY_BYTES_MAX
-from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
+from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry, http_date
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.text_files import BadText
 from oncekeeper.tracing import trace_context
@@ -280,21 +280,11 @@ def _wait_s(after: str, date: str) -> int | None:
     A date in it is compared with the answer's own ``date``, because the endpoint's clock may differ from ours."""
     if after.isascii() and after.isdigit() and len(after) < 20:
         seconds = int(after)
-    elif (then := _time_of(after)) is not None:
-        seconds = max(0, math.ceil((then - (_time_of(date) or datetime.now(UTC))).total_seconds()))
+    elif (then := http_date(after)) is not None:
+        seconds = max(0, math.ceil((then - (http_date(date) or datetime.now(UTC))).total_seconds()))
     else:
         return None
     return seconds if seconds * 1000 <= AFTER_MS_MAX else None
-
-
-def _time_of(text: str) -> datetime | None:
-    from email.utils import parsedate_to_datetime
-
-    try:
-        found = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
-        return None
-    return found if found.tzinfo else found.replace(tzinfo=UTC)
 
 
 def _text(error: BaseException) -> str:

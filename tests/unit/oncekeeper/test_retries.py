@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import math
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import Any
 
 import pytest
 
-from oncekeeper import AlreadyExecuted, App, GiveUp, InDoubt, InvalidHandler, Retry, TaskFailed
+from oncekeeper import AlreadyExecuted, App, GiveUp, InDoubt, InvalidHandler, Retry, TaskFailed, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.retries import AFTER_MS_MAX
 
 
 class Declined(Exception):
@@ -60,6 +63,7 @@ def test_retry_ends_when_all_tries_are_used(oncekeeper_cluster: InMemoryCluster)
         ({"retry_on": OSError}, Declined("card"), 1),
         ({"retry_on": OSError, "give_up_on": (FileNotFoundError, KeyError)}, FileNotFoundError("x"), 1),
         ({"retry_on": OSError}, Retry(), 2),
+        ({"retry_on": OSError}, ExceptionGroup("both", [OSError("a"), Retry()]), 2),
         ({"retry_on": OSError}, ExceptionGroup("both", [OSError("a"), TimeoutError("b")]), 2),
         ({"retry_on": OSError}, ExceptionGroup("both", [OSError("a"), Declined("b")]), 1),
     ],
@@ -80,10 +84,41 @@ def test_what_is_no_exception_class_is_refused_by_name(wrong: Any) -> None:
         refuses(retry_on=wrong)
 
 
-@pytest.mark.parametrize("after", [-1, "31d", "soon"])
-def test_a_time_that_makes_no_sense_is_refused(after: Any) -> None:
-    with pytest.raises(ValueError, match=re.escape(str(after))):
-        Retry(after=after)
+CUT = "busy (the wait was cut to 30 days)"
+
+
+@pytest.mark.parametrize(
+    ("after", "after_ms", "text"),
+    [
+        ("120", 120_000, "busy"),
+        (Decimal("1.5"), 1500, "busy"),
+        (-1, 0, "busy"),
+        ("-1", 0, "busy"),
+        (timedelta(seconds=-3), 0, "busy"),
+        ("Wed, 21 Oct 2015 07:28:00 GMT", 0, "busy"),
+        ("Fri, 31 Dec 9999 23:59:59 GMT", AFTER_MS_MAX, CUT),
+        (datetime(9999, 1, 1, tzinfo=UTC), AFTER_MS_MAX, CUT),
+        ("31d", AFTER_MS_MAX, CUT),
+        (math.inf, AFTER_MS_MAX, CUT),
+        *(
+            (wrong, None, f"busy (after='{wrong}' cannot be read, so retry_delay applies)")
+            for wrong in ("soon", "", math.nan, datetime(2030, 1, 1), [5])
+        ),
+    ],
+)
+def test_a_retry_takes_any_wait_that_a_partner_may_name(after: Any, after_ms: int | None, text: str) -> None:
+    retry = Retry("busy", after=after)
+    assert (retry.after_ms, str(retry)) == (after_ms, text)
+
+
+def test_a_wait_that_cannot_be_read_does_not_end_the_retries(oncekeeper_cluster: InMemoryCluster) -> None:
+    @App("bank").task(retry_on=ConnectionError)
+    def charge() -> int:
+        if (attempt := current_task().attempt) == 1:
+            raise Retry("busy", after="soon")
+        return attempt
+
+    assert oncekeeper_cluster.submit(charge).result() == 2
 
 
 app = App("bank")
