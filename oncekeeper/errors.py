@@ -133,7 +133,11 @@ class TaskCancelled(TaskFailed):
         super().__init__(text, "cancelled")
 
 
-class TimeIsUp(BaseException):
+class Interruption(BaseException):
+    """Ends a handler from outside, at any line. Code that guards a task's outcome against errors lets it pass."""
+
+
+class TimeIsUp(Interruption):
     """Raised in the middle of a handler on a thread, when its time to run is over, or when somebody stops the task.
 
     It is not an Exception, so that ``except Exception`` does not catch it. If the handler does not catch it, the

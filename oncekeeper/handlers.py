@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Token
 from functools import cached_property, wraps
-from types import TracebackType
+from types import CoroutineType, GeneratorType, TracebackType
 from typing import Any, Literal, Protocol, TypedDict, get_args, runtime_checkable
 
 import msgspec
@@ -66,7 +66,8 @@ class CheckStrategy(Protocol):
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         """Returns a context manager. Each run of the handler happens inside of it, in the same thread or asyncio
-        task."""
+        task. An error at its exit says that the task had no effect, as a refused commit does. If the effect may
+        stand, raise InDoubt."""
         ...
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Answer:
@@ -357,9 +358,10 @@ class Handler:
         """
         if hasattr(type(value), "__await__"):
             kind = "an awaitable"
-            if inspect.iscoroutine(value):
+            if type(value) is CoroutineType:
                 value.close()  # otherwise Python warns that it was never awaited
-        elif inspect.isgenerator(value) and value.gi_code in self._codes():
+        # Not isinstance, which would load a lazy object. Its error would count as that of the handler.
+        elif type(value) is GeneratorType and value.gi_code in self._codes():
             kind = "a generator"
         else:
             return value
@@ -404,19 +406,20 @@ class Handler:
     def keep(self, task: CurrentTask, value: object) -> str:
         """Stores a result for the tasks after this one, if the handler has ``keep_result``. It may block. A result
         without a JSON form is not stored. Returns a note if the log refuses the result, for the task's history."""
-        if self.keep_result:
-            with suppress(UnencodableResult):
-                text = self.encode_result(value)
-                if (host := context.attempt_of(task).host) is not None:
-                    return host.results.keep(task, text)
-        return ""
+        if not self.keep_result or (host := context.attempt_of(task).host) is None:
+            return ""
+        try:
+            text = self.encode_result(value)
+        except (Exception, SystemExit):  # noqa: BLE001 - its class may raise anything, and the task is done anyway
+            return ""  # the worker gets the same error, and notes it in the task's history
+        return host.results.keep(task, text)
 
     def is_final(self, error: BaseException) -> bool:
         """Whether a task that raised ``error`` is not tried again, however many tries are left."""
         if isinstance(error, (Retry, GiveUp)):
             return isinstance(error, GiveUp)
         # An asyncio.TaskGroup raises the errors of its tasks in a group.
-        errors = tuple(single(error))
+        errors = [each for each in single(error) if not isinstance(each, Retry)]
         if any(isinstance(each, self._give_up_on) for each in errors):
             return True
         if self._retry_on:

@@ -159,7 +159,7 @@ def encode_result(calls: Calls, value: object) -> tuple[bytes | None, str]:
     The task is done in any case."""
     if value is None:
         return None, ""
-    if isinstance(value, Noted):
+    if type(value) is Noted:
         if value.value is NO_RESULT:
             return None, value.note
         text, dropped = encode_result(calls, value.value)

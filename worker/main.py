@@ -40,6 +40,7 @@ from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
 from oncekeeper.worker.failures import leave, one_line, short_trace
+from oncekeeper.worker.flask_contexts import with_own_app_context
 from oncekeeper.worker.forks import (
     Threads,
     end_child,
@@ -74,7 +75,6 @@ from oncekeeper.worker.setup import (
     call_stop_hooks,
     call_thread_stop_hooks,
     task_context,
-    with_own_app_context,
 )
 from oncekeeper.worker.source_digest import source_digest
 from oncekeeper.worker.work_journal import WorkerJournal

@@ -6,18 +6,14 @@ import asyncio
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, copy_context
-from typing import Any
 
-from msgspec.structs import replace
-
-from oncekeeper.context import CurrentTask, TaskHost
+from oncekeeper.context import TaskHost
 from oncekeeper.declarations.hooks import Hook
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
-from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.loops import loops_on_demand, run_to_end
 from oncekeeper.worker.results import KeptResults
 
@@ -76,45 +72,3 @@ def task_context() -> Context:
         for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"):
             setattr(decimal.DefaultContext, name, getattr(value, name))
     return clean
-
-
-def with_own_app_context(calls: Calls) -> Calls:
-    """If an application context of Flask is pushed now, returns calls that give each task and check a new one.
-
-    Flask's extensions keep their state for each context: for example, Flask-SQLAlchemy keeps ``db.session`` there.
-    With one context for all, tasks would commit and roll back each other's rows."""
-    flask = sys.modules.get("flask")
-    if flask is None or not flask.has_app_context():
-        return calls
-    app, values = flask.current_app._get_current_object(), dict(vars(flask.g._get_current_object()))
-
-    def inside(call: Callable[..., Any]) -> Callable[..., Any]:
-        def wrapped(*args: Any, **kwargs: Any) -> Any:
-            with _AppContext(app, values):
-                return call(*args, **kwargs)
-
-        return wrapped
-
-    async def run_async(task: CurrentTask, arguments: Any) -> Any:
-        with _AppContext(app, values):
-            return await calls.run(task, arguments)
-
-    run = run_async if calls.info.is_async else inside(calls.run)
-    return replace(calls, run=run, check=inside(calls.check))
-
-
-class _AppContext:
-    """A new application context of Flask, whose ``g`` begins with these values."""
-
-    def __init__(self, app: Any, values: dict[str, Any]) -> None:
-        self._context = app.app_context()
-        vars(self._context.g).update(values)
-
-    def __enter__(self) -> None:
-        self._context.push()
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        try:
-            self._context.pop(error)
-        except Exception:  # noqa: BLE001 - if this error counted, a task that has taken effect would run again
-            _log.exception("Flask's application context could not be torn down after the task had ended")

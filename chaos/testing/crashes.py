@@ -10,11 +10,12 @@ from typing import Any
 from oncekeeper.chaos.testing.loops import HandlerLoop, call_as_a_worker
 from oncekeeper.chaos.testing.steps import Place, Walk
 from oncekeeper.context import CurrentTask
+from oncekeeper.errors import Interruption
 from oncekeeper.handlers import Handler
 from oncekeeper.worker.handlers import Calls
 
 
-class WorkerDied(BaseException):
+class WorkerDied(Interruption):
     """The worker process that ran the handler was killed, so it reports nothing."""
 
 

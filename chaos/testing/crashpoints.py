@@ -38,7 +38,7 @@ from oncekeeper.chaos.testing.submits import (
     wrong_submits,
 )
 from oncekeeper.context import CurrentTask
-from oncekeeper.errors import AlreadyExecuted, InvalidHandler
+from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import IS_POSIX
 from oncekeeper.sql.witness import prepare_marks
@@ -56,7 +56,7 @@ class CrashPointsError(Exception):
     """The test could not be made: the handler fails without a crash, or the effect cannot be measured."""
 
 
-class Abort(BaseException):
+class Abort(Interruption):
     """Raised instead of killing the process, if the handler runs in the test's own process."""
 
 

@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 
 from oncekeeper.chaos.testing.steps import Walk
 from oncekeeper.context import CurrentTask
+from oncekeeper.worker.flask_contexts import with_own_app_context
 from oncekeeper.worker.handlers import Calls
 from oncekeeper.worker.loops import loop_of_thread, run_to_end
-from oncekeeper.worker.setup import with_own_app_context
 
 T = TypeVar("T")
 

@@ -88,6 +88,7 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
         give_up_on=BaseException,  # only Celery retries after an error
         on_doubt=on_doubt_of(runner),
     )(calling(task, handler))
+    runner.doubt_reruns = declared.handler.on_doubt == "rerun"
     return declared.name, runner
 
 

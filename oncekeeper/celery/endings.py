@@ -10,9 +10,8 @@ a task is revoked                    REVOKED at once, also if it is due much lat
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
@@ -21,6 +20,7 @@ from celery.exceptions import NotRegistered, WorkerLostError
 
 from oncekeeper import App, ClusterUnreachable, Letter, Retry, Task, current_task
 from oncekeeper.celery import revokes
+from oncekeeper.celery.backends import closing_databases
 from oncekeeper.celery.message import CeleryCall
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE
 from oncekeeper.celery.runner import TaskRunner, mark_failed, sending
@@ -40,7 +40,7 @@ def declare(app: App, worker: CeleryWorker, runners: Mapping[str, TaskRunner]) -
 
     def own(name: str) -> Callable[[Callable[..., None]], Task[..., None]]:
         declare = app.task(name=name, queue=OWN_QUEUE, on_doubt="rerun", retries=20, ttr="10m", kind="io")
-        return lambda function: declare(_closing_databases()(function))
+        return lambda function: declare(closing_databases()(function))
 
     def arguments_of(letter: Letter) -> CeleryCall:
         return msgspec.convert(letter.arguments or app.handle(letter.id).info().arguments, CeleryCall)
@@ -106,15 +106,3 @@ def _was_ruled_executed(app: App, task_id: str) -> bool:
     if not any(each["kind"] == "resolved" and each["what"] == "executed" for each in task["events"]):
         raise Retry("no node has recorded yet how the task ended")
     return True
-
-
-@contextmanager
-def _closing_databases() -> Iterator[None]:
-    """The result backend may use Django's connections. Celery closes these only around its own tasks."""
-    try:
-        yield
-    finally:
-        if (databases := sys.modules.get("django.db")) is not None and sys.modules[
-            "django.conf"
-        ].settings.configured:
-            databases.connections.close_all()

@@ -6,6 +6,7 @@ the code through ``_call``, which knows when the code has ended, and can stand i
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -21,11 +22,11 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app import trace
 from celery.app.task import Context
-from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from celery.worker.state import task_ready
-from kombu.exceptions import EncodeError, KombuError
+from kombu.exceptions import KombuError
 
 from oncekeeper import (
     AlreadyExecuted,
@@ -36,7 +37,7 @@ from oncekeeper import (
     TimeIsUp,
     current_task,
 )
-from oncekeeper.celery import chords, revokes
+from oncekeeper.celery import backends, revokes
 from oncekeeper.celery.clients import persistently
 from oncekeeper.celery.errors import NotSupported
 from oncekeeper.celery.interrupter import Interrupted, Watched
@@ -44,6 +45,8 @@ from oncekeeper.celery.message import STEP, CeleryCall, message_of, ready
 from oncekeeper.celery.sends import Sends, sends_here
 from oncekeeper.celery.values import value_options
 from oncekeeper.celery.worker import CeleryWorker
+
+_log = logging.getLogger("oncekeeper.celery")
 
 Recording = Callable[[CurrentTask], AbstractContextManager[object]]
 
@@ -55,9 +58,10 @@ class _Attempt:
     stand_in: Callable[[], Any] | None = None
     """Returns the result in place of the task's code, which has taken effect before."""
     is_requeued: bool = False
+    has_returned: bool = False
+    """Whether the task's code has returned. From then on the task has taken effect, whatever Celery reports."""
 
 
-_GUARDED = "_oncekeeper_guarded"
 _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
 
 
@@ -68,6 +72,7 @@ class TaskRunner:
         self._usual = usual
         self._retries_in_place = value_options(task).retries_in_place
         self.recording: Recording = lambda _: nullcontext()
+        self.doubt_reruns = False
         self._app = app
         self._worker = worker
 
@@ -172,10 +177,25 @@ class TaskRunner:
             sends.add(self._app.client, again)
 
     def _trace(self, attempt: _Attempt) -> object:
+        """Celery reports a failure if it cannot serialize a result, or if a hook raises. The task is executed all
+        the same: a dead letter would say that it had no effect, and a retry would repeat the effect."""
+        try:
+            return self._through_tracer(attempt)
+        except (TimeIsUp, KeyboardInterrupt, InDoubt):
+            raise
+        except BaseException as error:
+            if not attempt.has_returned:
+                raise
+            task_ready(attempt.request)
+            _log.exception("it has returned, but Celery failed after that")
+            return f"it has returned, but Celery failed after that: {type(error).__name__}"
+
+    def _through_tracer(self, attempt: _Attempt) -> object:
         request = attempt.request
         args, kwargs, canvas = request.message.payload
         fields = {**request.request_dict, "is_eager": False, **(canvas or {})}
         _attempt.set(attempt)
+        attempt.sends.doubt_reruns = self.doubt_reruns
         request.on_reject = partial(self._rejected, attempt)
         request.on_accepted(os.getpid(), time.monotonic())
         try:
@@ -184,6 +204,9 @@ class TaskRunner:
             task_ready(request)
             return self._stopped(attempt, stopped)
         except Exception as error:
+            # A Reject comes from a hook, after the result was stored.
+            if attempt.has_returned and (self.doubt_reruns or isinstance(error, Reject)):
+                raise
             # The task's code may have taken effect, so this is no failure of the task.
             task_ready(request)
             raise InDoubt(f"Celery could not record the task's end: {error!r}") from error
@@ -200,7 +223,7 @@ class TaskRunner:
         raise ending.retval
 
     def _rejected(self, attempt: _Attempt, _logger: object, _errors: object, requeue: bool) -> None:
-        if requeue:
+        if requeue and not attempt.has_returned:
             attempt.is_requeued = attempt.request.message.delivery_info["redelivered"] = True
             self._send_again(attempt.request, attempt.sends)
 
@@ -257,11 +280,12 @@ class TaskRunner:
         attempt.sends.holds = self.task.name == "celery.chord_unlock"
         try:
             if attempt.stand_in is not None:
-                return attempt.stand_in()
-            with self.recording(running), self._worker.interrupter.watching(watched):
-                return code(*args, **kwargs)
+                value = attempt.stand_in()
+            else:
+                with self.recording(running), self._worker.interrupter.watching(watched):
+                    value = code(*args, **kwargs)
         except AlreadyExecuted:  # checks.sql has found the effect of an earlier attempt
-            return None
+            value = None
         except InDoubt as error:
             raise Interrupted(error) from None
         except TimeIsUp as error:  # on a thread, or from `oncekeeper task cancel --running`
@@ -274,6 +298,8 @@ class TaskRunner:
             raise Interrupted(lost.with_traceback(error.__traceback__)) from None
         finally:
             attempt.sends.holds = True
+        attempt.has_returned = True
+        return value
 
     def _kill(self, request: Request, task_id: str) -> None:
         if not request._already_revoked:
@@ -287,10 +313,7 @@ def sending(
     app: App, backend: Any, arguments: CeleryCall, task_id: str, is_repeated: bool
 ) -> Iterator[Sends]:
     """The context in which Celery's code runs for a task. Its end stores what was held back."""
-    if not getattr(backend, _GUARDED, False):  # Celery makes a backend for each thread
-        setattr(backend, _GUARDED, True)
-        chords.guard(backend)
-        backend.mark_as_done = _or_in_doubt(backend.mark_as_done)
+    backends.guard(backend)
     with Sends(app.client, task_id, arguments.since, is_repeated) as sends:
         try:
             yield sends
@@ -320,23 +343,6 @@ def mark_failed(
     }
     stores = worker.has_results and not fields["ignore_result"]
     worker.app.backend.mark_as_failure(fields["id"], error, request=Context(fields), store_result=stores)
-
-
-def _or_in_doubt(mark_as_done: Callable[..., None]) -> Callable[..., None]:
-    """If the backend cannot store a success, the tracer would report a failure and send what follows, too. A retry
-    of that dead letter would repeat both the effect and the rest of the chain."""
-
-    @wraps(mark_as_done)
-    def mark(*args: Any, **kwargs: Any) -> None:
-        try:
-            mark_as_done(*args, **kwargs)
-        except Exception as error:
-            if isinstance(error, EncodeError) or (sends := sends_here()) is None or not sends.holds:
-                raise
-            reason = InDoubt(f"it has returned, but the result backend could not record that: {error!r}")
-            raise Interrupted(reason) from error
-
-    return mark
 
 
 def _refuse_changes(task: Any) -> None:

@@ -22,8 +22,7 @@ from typing import Any
 
 from oncekeeper import Client, Handle, KeyConflict, OncekeeperError, Retry, UnknownSubmit, current_task
 from oncekeeper.celery.clients import persistently
-from oncekeeper.celery.errors import NotSupported
-from oncekeeper.celery.message import STEP, ReadyMessage
+from oncekeeper.celery.message import ReadyMessage
 
 RETRIED = (
     "Celery asked for another try; after many of these, only a higher max_retries of the task allows more"
@@ -39,6 +38,8 @@ class Sends:
         self._since = since
         self.is_repeated = is_repeated
         self.holds = False
+        self.doubt_reruns = False
+        """Whether the task's code runs again if this attempt ends in doubt."""
         self.in_place: str | None = None
         """Celery's id of the running task, if a message with that id means another try of this very task."""
         self._again: ReadyMessage | None = None
@@ -81,10 +82,6 @@ class Sends:
             self._once(message, f"chord/{name}/{len(sent)}")
             sent.append(message)
         elif client is self._client and self.holds and message.celery_id == self.in_place:
-            if message.due is not None and message.due - datetime.now(UTC) > STEP:
-                raise NotSupported(
-                    f"this retry of {message.handler}", f"it may wait at most {STEP.days} days"
-                )
             self._again = message
         elif client is self._client and self.holds:
             self._held.append(message)

@@ -9,7 +9,7 @@ from functools import wraps
 from types import TracebackType
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.errors import AlreadyExecuted, InvalidHandler
+from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
 from oncekeeper.submits.owned import end_owning
 
 Middleware = Callable[[CurrentTask], Generator[None, None, None]]
@@ -93,15 +93,14 @@ class Hooks:
                 _log.error("middleware %s has a second yield, after which nothing ran", _name(middleware))
             except StopIteration:
                 continue
-            except Exception as other:  # noqa: BLE001 - the task has ended, so its outcome is final
+            except (Interruption, KeyboardInterrupt) as other:
+                if other is not error:  # it comes from outside, and the worker must see it
+                    raise
+            except BaseException as other:  # noqa: BLE001 - the task has ended, so its outcome is final
                 # Python turns a StopIteration that leaves a generator into a RuntimeError.
                 is_passed_on = type(error) is StopIteration and other.__cause__ is error
                 if other is not error and not is_passed_on:
                     _log.exception("middleware %s failed after the task had ended", _name(middleware))
-            except BaseException as other:
-                # TimeIsUp and the cancellation of a coroutine come from outside, and the worker must see them.
-                if other is not error:
-                    raise
             finally:
                 if error is not None:
                     BaseException.with_traceback(error, trace)  # without the frames of the middleware

@@ -19,6 +19,7 @@ from django.core import checks
 from oncekeeper.databases import arguments_text, id_of_key
 from oncekeeper.django.backend_api import BaseTaskBackend, base, exceptions, normalize_json, signals
 from oncekeeper.django.backend_handlers import OPTIONS, check_known_to_workers, declare, declare_all, declared
+from oncekeeper.django.backend_keys import as_sent
 from oncekeeper.django.backend_results import as_enqueued, fill, new_result, refuse, whole_info
 from oncekeeper.django.isolation import is_testing
 from oncekeeper.django.outbox import is_for_this_test
@@ -79,9 +80,10 @@ class OncekeeperBackend(BaseTaskBackend):
         check_known_to_workers(known)
         now = datetime.now(UTC)
         due = task.run_after and task.run_after.astimezone(UTC)
+        args, kwargs = as_sent(task, normalize_json(args), normalize_json(kwargs))
         arguments = {
-            "args": normalize_json(args),
-            "kwargs": normalize_json(kwargs),
+            "args": args,
+            "kwargs": kwargs,
             "priority": int(task.priority),
             "enqueued_at": now.isoformat(),
             "backend": self.alias,

@@ -24,7 +24,9 @@ from django.utils import timezone
 
 from oncekeeper.app import Task
 from oncekeeper.context import CurrentTask
-from oncekeeper.django.backend_api import InvalidTask, base, normalize_json, signals
+from oncekeeper.django.backend_api import InvalidTask, base, signals
+from oncekeeper.django.backend_calls import call
+from oncekeeper.django.backend_keys import as_declared
 from oncekeeper.django.backend_modules import is_for_tests, is_imported_by_workers, project_modules
 from oncekeeper.django.backend_results import as_enqueued, new_result, update
 from oncekeeper.django.discovery import import_tasks
@@ -62,7 +64,7 @@ def declare(task: Any, sender: type) -> Declared:
     ) -> Any:
         result = _running.get()
         context = (base.TaskContext(task_result=result),) if result.task.takes_context else ()
-        value = normalize_json(result.task.call(*context, *result.args, **result.kwargs))
+        value = call(result.task, (*context, *result.args), result.kwargs)
         update(result, _return_value=value)
         return value
 
@@ -76,7 +78,7 @@ def declare(task: Any, sender: type) -> Declared:
     if handler.strategy is not None:
         handler.strategy = _WithOwnArguments(handler.strategy, task)
     if check is not None:
-        submitter.check(_as_check(check))
+        submitter.check(_as_check(check, task))
     if not apps.ready:
         _known_to_workers.add(name)  # they start Django, too
     declared[name] = Declared(task, submitter, sender)
@@ -159,10 +161,11 @@ def _finished(known: Declared, result: Any, status: object) -> None:
     signals.task_finished.send_robust(known.sender, task_result=result)
 
 
-def _as_check(check: Callable[..., Answer]) -> Callable[..., Answer]:
+def _as_check(check: Callable[..., Answer], task: Any) -> Callable[..., Answer]:
     def ask(
         args: list[Any], kwargs: dict[str, Any], priority: int = 0, enqueued_at: str = "", backend: str = ""
     ) -> Answer:
+        args, kwargs = as_declared(task, args, kwargs)
         return check(*args, **kwargs)
 
     return ask
@@ -173,6 +176,7 @@ class _WithOwnArguments:
 
     def __init__(self, strategy: CheckStrategy, task: Any) -> None:
         self._strategy = strategy
+        self._task = task
         parameters = list(inspect.signature(task.func).parameters.values())
         self._signature = inspect.Signature(parameters[task.takes_context :])
         self.verify = getattr(strategy, "verify", None)
@@ -182,6 +186,7 @@ class _WithOwnArguments:
         return self._strategy.recording(task)
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Answer:
-        bound = self._signature.bind(*arguments["args"], **arguments["kwargs"])
+        args, kwargs = as_declared(self._task, arguments["args"], arguments["kwargs"])
+        bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return self._strategy.took_effect(task, bound.arguments)

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from oncekeeper.django.backend_api import base
+from oncekeeper.django.backend_keys import as_declared
 from oncekeeper.errors import InvalidTask, ResultLost, TaskCancelled, TaskFailed
 from oncekeeper.handle import Handle
 from oncekeeper.task_info import TaskInfo
@@ -63,6 +64,7 @@ def local_time(moment: datetime | None) -> datetime | None:
 def new_result(task: Any, result_id: str, arguments: Mapping[str, Any]) -> Any:
     """Returns the result of a task that has not started. ``arguments``: the handler's, as far as they are known."""
     enqueued_at = arguments.get("enqueued_at")
+    args, kwargs = as_declared(task, arguments.get("args", []), arguments.get("kwargs", {}))
     return OncekeeperResult(
         task=task,
         id=result_id,
@@ -71,8 +73,8 @@ def new_result(task: Any, result_id: str, arguments: Mapping[str, Any]) -> Any:
         started_at=None,
         finished_at=None,
         last_attempted_at=None,
-        args=arguments.get("args", []),
-        kwargs=arguments.get("kwargs", {}),
+        args=args,
+        kwargs=kwargs,
         backend=task.backend,
         errors=[],
         worker_ids=[],

@@ -305,7 +305,6 @@ def test_a_revoked_retry_and_a_countdown_let_their_account_go_on(shop: Shop):
         ({"replaces": True}, "does not support replace in post"),
         ({"retries": 1, "options": {"kwargs": {}}}, r"does not support retry\(kwargs=…\) in post"),
         ({"retries": 1, "options": {"queue": "slow"}}, r"does not support retry\(queue=…\) in post"),
-        ({"retries": 1, "options": {"countdown": 31 * 86_400}}, "at most 30 days"),
         ({"retries": 99, "options": {"countdown": 0, "max_retries": 99}}, "only a higher max_retries"),
     ],
 )

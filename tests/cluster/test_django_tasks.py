@@ -78,9 +78,9 @@ class Site:
 
 def test_the_backport_works_on_a_node_and_in_tests(tmp_path: Path) -> None:
     site = Site(tmp_path / "site", sys.executable, "django_tasks")
-    assert site.passed("manage.py", "test") == 21
+    assert site.passed("manage.py", "test") == 22
     with site.node() as variables:
-        assert site.passed("on_a_node.py", "OnANode", **variables) == 12
+        assert site.passed("on_a_node.py", "OnANode", **variables) == 13
 
 
 @pytest.mark.nightly
@@ -91,6 +91,6 @@ def test_django_6_works_also_when_workers_die_and_its_tests_leave_the_node_alone
     site = Site(tmp_path / "site", found.stdout.strip(), "django.tasks")
     assert site.run("-m", "django", "--version").startswith("6.")
     with site.node() as variables:
-        assert site.passed("manage.py", "test") == 21
+        assert site.passed("manage.py", "test") == 22
         assert not any(json.loads(site.run("-m", "oncekeeper", "status", "--json"))["tasks"].values())
-        assert site.passed("on_a_node.py", **variables) == 13
+        assert site.passed("on_a_node.py", **variables) == 14

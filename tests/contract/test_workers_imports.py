@@ -8,6 +8,7 @@ from pathlib import Path
 
 import flask
 import pytest
+from flask_sqlalchemy import SQLAlchemy
 
 from oncekeeper import App
 from oncekeeper.chaos.harness.waiting import eventually_async
@@ -90,6 +91,50 @@ def test_in_memory_too_each_task_has_its_own_context_of_flask() -> None:
     with web.app_context(), InMemoryCluster(nodes=1) as cluster:
         flask.g.tasks = 0
         assert [cluster.submit(count).result() for _ in range(2)] == [1, 1]
+
+
+def shop_of_flask(folder: Path) -> tuple[flask.Flask, SQLAlchemy, type]:
+    web = flask.Flask("shop")
+    web.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{folder}/shop.db"
+    db = SQLAlchemy(web)
+
+    class Order(db.Model):
+        id = db.Column(db.Integer, primary_key=True)
+
+    return web, db, Order
+
+
+def test_a_teardown_that_raises_leaves_no_session_open(tmp_path: Path) -> None:
+    app, (web, db, order) = App("shop"), shop_of_flask(tmp_path)
+
+    @app.task
+    def forgets_to_commit(id: int) -> int:
+        seen = db.session.query(order).count()
+        db.session.add(order(id=id))
+        return seen
+
+    @web.teardown_appcontext  # Flask calls it before that of Flask-SQLAlchemy
+    def fail(error: object) -> None:
+        if "is_of_test" not in flask.g:
+            raise OSError("the metrics cannot be sent")
+
+    with web.app_context(), InMemoryCluster(nodes=1) as cluster:
+        db.create_all()
+        seen = [cluster.submit(forgets_to_commit, id).result() for id in range(4)]
+        flask.g.is_of_test = True
+        assert (seen, db.engine.pool.checkedout()) == ([0] * 4, 0)
+
+
+def test_a_session_that_was_opened_after_its_task_goes_to_no_other_task(tmp_path: Path) -> None:
+    app, (web, db, order) = App("shop"), shop_of_flask(tmp_path)
+    pending = app.task(name="pending")(lambda: len(db.session.new))
+
+    def write_late(sender: object, **_: object) -> None:
+        db.session.add(order())
+
+    late = flask.appcontext_tearing_down.connected_to(write_late, web)
+    with web.app_context(), InMemoryCluster(nodes=1) as cluster, late:
+        assert [cluster.submit(pending).result() for _ in range(20)] == [0] * 20
 
 
 GEVENT = """

@@ -35,6 +35,10 @@ class Behaviour:
         self.assertEqual((first, first.return_value), (result, [6, {"args": {"a": [None]}}]))
         self.assertEqual(told(result), ["enqueued READY", "started RUNNING", "finished SUCCESSFUL"])
 
+    def test_numbers_are_keys_where_the_hint_says_so(self):
+        result = self.ended(views.restock.enqueue({1: 2}, shelves=[{7: "a"}]))
+        self.assertEqual((result.args, result.return_value), ([{1: 2}], "({1: 2}, [{7: 'a'}])"))
+
     def test_a_failure_has_the_class_and_the_traceback_and_is_not_retried(self):
         result = self.ended(views.fail.enqueue("cups"))
         (error,) = result.errors

@@ -32,6 +32,11 @@ async def add_later(a, b):
     return (await add.aenqueue(a, b)).id
 
 
+@task(takes_context=True)
+def restock(context: "OnlyForTypeCheckers", amounts: dict[int, int], *, shelves: list[dict[int, str]] | None):  # noqa: F821
+    return repr((amounts, shelves))
+
+
 @task
 def write_order(item):
     Order.objects.create(item=item)
