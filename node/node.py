@@ -301,7 +301,7 @@ class Node:
             self.session,
             self.guard,
             self._committer,
-            self.jobs.members,
+            self.jobs,
             self._tasks,
         )
         self._is_removed = False

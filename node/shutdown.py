@@ -18,7 +18,7 @@ from attrs import define
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.position_committer import PositionCommitter
-from oncekeeper.node.leader.member_keeper import MemberKeeper
+from oncekeeper.node.leader.jobs import LeaderJobs
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.ports import HttpPart, Parts
 from oncekeeper.node.remote.runners import Runners
@@ -48,7 +48,7 @@ class Shutdown:
     _session: SessionKeeper
     _guard: GenerationGuard
     _committer: PositionCommitter
-    _members: MemberKeeper
+    _jobs: LeaderJobs
     _tasks: Collection[asyncio.Task[Any]]
 
     exit_code = 0
@@ -62,11 +62,11 @@ class Shutdown:
         """Lets the running tasks end, settles them, and closes the session."""
         began_ms = self._parts.clock.monotonic_ms()
         self._feed(m.Drain())
+        self._jobs.schedules.wind_down()
         self._runners.gateway.close()
         if self.exit_code == 0:  # else there is no time to lose
-            if self._parts.log.group is None:
-                await self._session.hand_on()
-            self._members.give_way()
+            await self._session.hand_on()
+            self._jobs.members.give_way()
         if self._parts.config.app or self._parts.config.coordinate_only:
             await self._stop_pools()
         # Only now: as long as our session is live, no other node can follow the tasks that we gave to remote

@@ -19,6 +19,9 @@ A firing is *missed* if it is overdue by more than ``late_ms``, because there wa
 ``catch_up`` decides about all overdue firings of the schedule: none runs, or the latest, or all (at most the
 latest ``BACKLOG_MAX``). After a shorter gap, such as the death of a leader, all of them fire late.
 
+Nothing fires while the whole cluster stops. Its nodes may wait an hour for their last tasks, and start no others.
+The firings of that time would all run after the next start, whatever ``catch_up`` says.
+
 The ledger itself leaves out the firings that would overlap (raft/ledger/overlaps.py). A ledger below version 6
 cannot, so the application's schedules fire as with overlap="allow" until it is raised, and a note says so.
 
@@ -217,6 +220,7 @@ class ScheduleFirer:
     _skipping: dict[str, Timetable] = field(factory=dict, init=False)
     """The declared schedules with overlap="skip" that wait for the ledger's version."""
     _awaits_version = False
+    _is_stopping = False
 
     # --- start and stop --------------------------------------------------------------------------------------
 
@@ -226,6 +230,10 @@ class ScheduleFirer:
         if not self._running and self._is_leader() and self._has_work:
             self._running = True
             self._spawn(self._lead())
+
+    def wind_down(self) -> None:
+        """Call it when this node begins to stop. From then on it fires only while another node takes tasks."""
+        self._is_stopping = True
 
     def _marked(self, task: TaskBatch) -> TaskBatch:
         info = self._handlers().get(task.handler)
@@ -305,6 +313,8 @@ class ScheduleFirer:
     async def turn(self) -> int:
         """Fires all that is due. Returns the milliseconds until something may be due again, LOOK_MS at most."""
         await self._launch()
+        if self._is_stopping and not self._ledger.served_queues():
+            return LOOK_MS
         while commands := await self._due():
             self._reached("before_fire")
             answers = await self._propose(tuple(commands))

@@ -103,8 +103,9 @@ class SessionKeeper:
             await self._beat()
 
     async def hand_on(self) -> None:
-        """Gives our partitions to the other nodes, while our last tasks end here. Call it before ``leave``.
+        """Tells the ledger that this node takes no more tasks, while its last ones end. Call it before ``leave``.
 
+        The other nodes then get our partitions, unless the log assigns them.
         If the ledger cannot be reached now, the other nodes get the partitions when the session is closed."""
         self._hands_on = True
         await self._join_again()

@@ -11,7 +11,7 @@ import pytest
 from oncekeeper.message.envelope import decode_task, encode_task
 from oncekeeper.message.rows import decode_batch, encode_batch
 from oncekeeper.node.leader.schedule_firer import BACKLOG_MAX, UNTRIED_MAX, declarations, declared, firing_id
-from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, PauseSchedule, RaiseVersion, Stale
+from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, Join, PauseSchedule, RaiseVersion, Stale
 from oncekeeper.schedules import Cron, parse
 from oncekeeper.worker.messages import HandlerInfo
 from tests.support.http_node import handler
@@ -52,6 +52,28 @@ def test_the_message_says_which_firing_it_is_and_reads_back() -> None:
     assert batch.submitted_by == "schedule tick for 2027-01-15T08:00:01.000Z"
     assert decode_batch(encode_batch(batch)) == batch
     assert decode_task(encode_task(batch)) == batch
+
+
+@pytest.mark.parametrize(("catch_up", "later"), [("none", []), ("latest", [61]), ("all", list(range(2, 62)))])
+def test_while_all_nodes_stop_nothing_fires_and_then_catch_up_decides(
+    catch_up: str, later: list[int]
+) -> None:
+    world = World()
+    world.put("tick", "every 1s", catch_up)
+    world.apply(Join("n1", 1, 4000, consumes=False), Join("n2", 1, 4000))
+    leader = Leader(world)
+    leader.driver.wind_down()
+    world.now_ms += SECOND
+    turn(leader)  # the other node still takes tasks
+
+    world.apply(Join("n2", 1, 4000, consumes=False))
+    for _ in range(60):
+        world.now_ms += SECOND
+        assert turn(leader) == SECOND
+    assert world.fired("tick", SECOND) == times(1, 1)
+
+    turn(Leader(world))
+    assert world.fired("tick", SECOND) == [START_MS + each * SECOND for each in (1, *later)]
 
 
 def steps_of_a_turn() -> int:
