@@ -328,6 +328,7 @@ class ResultAnswer(msgspec.Struct):
     error: str | None = None
     note: str | UnsetType = UNSET
     unreachable: tuple[str, ...] | UnsetType = UNSET
+    unserved: bool | UnsetType = UNSET
 
 
 async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web.Request) -> ResultAnswer:
@@ -336,6 +337,7 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
     `done` says that it ended (executed, dead or cancelled). `known` says that `result` is what the handler
     returned; an executed task without a known result was settled by evidence, or its history is lost
     (`note`). `error` is why it is a dead letter. A merged task has the answer of the task that stands for it.
+    `unserved` says that the task neither runs nor can start, because no node takes tasks, as when all stop.
 
     The role `submit` gets the error without the task's arguments. A worker gets only the class of the error if
     the task is in another queue.
@@ -347,7 +349,9 @@ async def get_result(node: NodeApi, id: TaskId, query: ResultQuery, request: web
         with suppress(ApiError):  # if the lead is forgotten, the task's own state is all that is known
             state, id = await lookup.wait_until_ended(node, lead, query.wait_ms), lead
     answer = ResultAnswer(asked, state, done=state in ("executed", "dead", "cancelled"))
-    if state == "executed":
+    if not answer.done and await lookup.is_unserved(node, id):
+        answer.unserved = True
+    elif state == "executed":
         found = await lookup.find_result(node, id)
         answer.known = found.known
         if not found.known:

@@ -420,6 +420,20 @@ async def wait_until_ended(node: NodeApi, task_id: TaskId, wait_ms: int) -> str:
     return state_of(node.ledger, task_id)
 
 
+async def is_unserved(node: NodeApi, task_id: TaskId) -> bool:
+    """Whether nodes are up and none takes tasks, while this task has neither started nor ended."""
+
+    def seems_so() -> bool:
+        if not node.ledger.sessions or node.ledger.served_queues():
+            return False
+        return state_of(node.ledger, task_id) in ("waiting", "delayed", "suspect")
+
+    if not seems_so():
+        return False
+    await fresh(node)
+    return seems_so()
+
+
 async def _must_exist(node: NodeApi, task_id: TaskId) -> None:
     """Raises ApiError 404 unless the task is in the log or, by now, in the ledger."""
 

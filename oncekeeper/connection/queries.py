@@ -8,10 +8,11 @@ from collections.abc import Generator, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from oncekeeper.context import running_task
+from oncekeeper.context import attempt_of, running_task
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.errors import (
     ClusterUnreachable,
+    InDoubt,
     InvalidTask,
     ResultLost,
     ResultTimeout,
@@ -27,7 +28,10 @@ from oncekeeper.submits.owned import owned_here
 if TYPE_CHECKING:
     from concurrent.futures import ThreadPoolExecutor
 
+    from oncekeeper.connection.discovery import Cluster
+
 _WAIT_S = 20.0  # how long a node may wait for the result before it answers
+_HANDLER_WAIT_S = 2.0  # the same for a handler, which must learn soon that the cluster stops
 # How long ``result`` tries to reach a cluster that does not answer, as during an election.
 _UNREACHABLE_S = 10.0
 _PAUSE_S = 0.1
@@ -42,6 +46,7 @@ _log = logging.getLogger("oncekeeper.client")
 class TaskQueries:
     """A base class of ``Client``. The client implements ``request``."""
 
+    cluster: Cluster
     _timeout_s: float
     _asking: ThreadPoolExecutor | None
 
@@ -140,18 +145,29 @@ class TaskQueries:
         Raises ResultLost if the task took effect but no node has its result: because it was in doubt and then
         counted as executed, or because the node that ran the task is gone.
         """
-        steps = self._waiting(task_id, timeout_s, _WAIT_S, _endless_waiter(timeout_s))
+        holds_up = self._holds_up_a_stop(timeout_s)
+        hold_s = _HANDLER_WAIT_S if holds_up else _WAIT_S
+        steps = self._waiting(task_id, timeout_s, hold_s, _endless_waiter(timeout_s), holds_up)
         while not (ended := _step(steps))[0]:
             time.sleep(_PAUSE_S)
         return ended[1]
 
+    def _holds_up_a_stop(self, timeout_s: float | None) -> bool:
+        """Whether a handler on a node of this cluster is about to wait for as long as it may run. Its node does not
+        stop before that. A remote worker, in contrast, goes on when the nodes are back."""
+        if (task := running_task()) is None or (host := attempt_of(task).host) is None:
+            return False
+        is_endless = timeout_s is None or 0 < task.ttr_ms <= timeout_s * 1000
+        return is_endless and self.cluster.own is None and host.results.is_home(self)
+
     def _waiting(
-        self, task_id: TaskId, timeout_s: float | None, hold_s: float, handler: str
+        self, task_id: TaskId, timeout_s: float | None, hold_s: float, handler: str, holds_up: bool
     ) -> Generator[None, None, Any]:
         """Asks nodes for the result until there is one, and returns it. Yields when the caller has to pause.
 
         ``hold_s``: how long a node may wait for the result before it answers. ``handler``: the name of the calling
         handler if it waits without a timeout, else "". Such a wait logs a warning after a while.
+        ``holds_up``: as ``_holds_up_a_stop`` returns it.
         """
         text = _existing(task_id)
         now = time.monotonic()
@@ -187,6 +203,9 @@ class TaskQueries:
             if state == "dead":
                 reason = answer.get("error") or "no reason was recorded"
                 raise TaskFailed(f"task {text} is a dead letter: {reason}")
+            if holds_up and answer.get("unserved"):
+                # Any other error would say that the handler had no effect, and only the handler knows that.
+                raise InDoubt(f"it waited for task {text}, which cannot start because the cluster stops")
             if state != "executed" and handler and time.monotonic() >= quiet_until:
                 _log.warning(
                     "%s waits for task %s, which is %s. If all workers did so, none would be left for that task. "
@@ -211,7 +230,8 @@ class TaskQueries:
         # Requests run in threads of our own. The event loop has only a few, which submits and the program's DNS
         # look-ups also need; they would queue behind hundreds of waits. Between two requests a wait holds no
         # thread.
-        steps = self._waiting(task_id, timeout_s, 0.0, _endless_waiter(timeout_s))
+        holds_up = self._holds_up_a_stop(timeout_s)
+        steps = self._waiting(task_id, timeout_s, 0.0, _endless_waiter(timeout_s), holds_up)
         pause_s = _PAUSE_S / 10
         loop = asyncio.get_running_loop()
         while not (ended := await loop.run_in_executor(self._asking_threads(), _step, steps))[0]:

@@ -14,6 +14,7 @@ from oncekeeper import (
     Client,
     CurrentTask,
     Handle,
+    InDoubt,
     Refused,
     ResultLost,
     ResultTimeout,
@@ -23,6 +24,8 @@ from oncekeeper import (
     context,
 )
 from oncekeeper.dedup.ids import keyed_id
+from oncekeeper.handlers import Running
+from oncekeeper.worker.results import KeptResults
 from tests.support.log_cluster import Answer, Route, ScriptedNode, answering
 
 Start = Callable[[Route], ScriptedNode]
@@ -97,6 +100,23 @@ def test_a_handler_that_waits_long_for_another_task_without_a_timeout_is_warned(
         assert told == ["shop.order waits for task 7, which is waiting"] * 2
     finally:
         context.leave(mine)
+
+
+def test_only_a_handler_that_would_hold_up_a_stop_is_told_that_its_task_cannot_start(
+    start: Start, token: None
+) -> None:
+    client = Client(start(lambda *_: (200, {"state": "waiting", "unserved": True})).url)
+    handle = client.handle(7)
+    with pytest.raises(ResultTimeout):
+        handle.result(0.01)
+    task = CurrentTask(1, "shop.order", 1, ttr_ms=30_000)
+    context.attempt_of(task).host = context.TaskHost(KeptResults(lambda: client, {}))
+    with Running(task, None):
+        for wait in (handle.result, lambda: handle.result(30), lambda: asyncio.run(handle.result_async())):
+            with pytest.raises(InDoubt, match="task 7, which cannot start because the cluster stops"):
+                wait()
+        with pytest.raises(ResultTimeout):
+            handle.result(0.01)
 
 
 def test_hundreds_who_wait_for_results_do_not_hold_up_others(start: Start, token: None) -> None:

@@ -27,6 +27,7 @@ from oncekeeper.node.peers import PeerClient
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,
     Cancel,
+    Join,
     RaiseVersion,
     Result,
     Rule,
@@ -347,6 +348,19 @@ async def test_an_id_that_nobody_knows_is_404_and_a_malformed_one_400(
     for malformed in ("x", "0", "-1", "k00", "9" * 40):
         answer = await call.get(path.format(malformed))
         assert (answer.status, answer.body["field"]) == (400, "id")
+
+
+async def test_a_result_says_if_its_task_cannot_start_because_all_nodes_stop(
+    node: FakeNode, call: Caller
+) -> None:
+    async def unserved() -> list[bool]:
+        return [(await call.get(f"/v1/tasks/{id}/result")).body.get("unserved", False) for id in (1, 2)]
+
+    await call.post("/v1/tasks", [TASK, TASK])
+    node.claim(node.join("n2"), one(1))
+    assert await unserved() == [False, False]
+    node.apply(Join("n2", 1, 4000, consumes=False, speaks=node.ledger.version))
+    assert await unserved() == [False, True]
 
 
 async def test_a_result_is_fetched_from_the_node_that_ran_the_task(node: FakeNode, call: Caller) -> None:
