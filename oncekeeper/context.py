@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Coroutine
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
@@ -202,6 +204,24 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
             raise ValueError(f"done={done} and total={total} must be numbers from 0 on")
         if (host := attempt_of(self).host) is not None and host.steward is not None:
             host.steward.progress(self, TaskProgress(done, total, cut(str(note), PROGRESS_CHARS_MAX)))
+
+    @contextmanager
+    def stopped_by(self, stop: Callable[[], None]) -> Iterator[None]:
+        """Returns a context manager for a wait that TimeIsUp cannot interrupt, such as one for a lock.
+
+        If the task is stopped meanwhile, the worker calls ``stop`` on another thread, instead of raising TimeIsUp
+        in this one. ``stop`` must end the wait, and must neither block nor raise. Then raise TimeIsUp yourself. It
+        has no effect in an async handler, which is cancelled, or in a process of its own, which is killed."""
+        host, thread = attempt_of(self).host, threading.get_ident()
+        stoppers = {} if host is None else host.stoppers
+        outer, stoppers[thread] = stoppers.get(thread), stop
+        try:
+            yield
+        finally:
+            if outer is None:
+                stoppers.pop(thread, None)
+            else:
+                stoppers[thread] = outer
 
 
 class CurrentWorker(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 
-from oncekeeper.context import attempt_of, current_task
+from oncekeeper.context import current_task
 from oncekeeper.django.backend_api import normalize_json
 from oncekeeper.errors import InvalidHandler, TimeIsUp
 
@@ -59,19 +59,15 @@ class _OnOwnLoop:
 
     def run(self) -> Any:
         """Raises TimeIsUp if the coroutine was cancelled, however it then ended. So its task is in doubt."""
-        host, thread = attempt_of(current_task()).host, threading.get_ident()
-        stoppers = {} if host is None else host.stoppers
-        stoppers[thread] = self._stop
         try:
-            async_to_sync(self._main)()
+            with current_task().stopped_by(self._stop):
+                async_to_sync(self._main)()
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if self._is_stopped:
                 raise TimeIsUp from error
             if not self._returned:
                 raise
             _log.exception("the task has returned, but its event loop did not close")
-        finally:
-            del stoppers[thread]
         if self._is_stopped:
             raise TimeIsUp
         return self._returned[0]

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 _ANY = kinds.AnyType()
+_STARS: dict[object, str] = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
 _NUMBERS: dict[type, Callable[[str], object]] = {kinds.IntType: int, kinds.FloatType: float}
 
 
@@ -52,7 +53,7 @@ def _parameters(
         kind = _kind_of(function, each)
         if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
             positional.append(kind)
-        named[{each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, each.name)] = kind
+        named[_STARS.get(each.kind, each.name)] = kind
     return positional, named
 
 

@@ -356,7 +356,7 @@ async def test_a_result_says_if_its_task_cannot_start_because_all_nodes_stop(
     async def unserved() -> list[bool]:
         return [(await call.get(f"/v1/tasks/{id}/result")).body.get("unserved", False) for id in (1, 2)]
 
-    await call.post("/v1/tasks", [TASK, TASK])
+    await call.post("/v1/tasks", {"tasks": [TASK, TASK]})
     node.claim(node.join("n2"), one(1))
     assert await unserved() == [False, False]
     node.apply(Join("n2", 1, 4000, consumes=False, speaks=node.ledger.version))
