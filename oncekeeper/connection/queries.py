@@ -46,9 +46,10 @@ _log = logging.getLogger("oncekeeper.client")
 class TaskQueries:
     """A base class of ``Client``. The client implements ``request``."""
 
-    cluster: Cluster
     _timeout_s: float
     _asking: ThreadPoolExecutor | None
+    if TYPE_CHECKING:
+        cluster: Cluster
 
     def request(
         self,

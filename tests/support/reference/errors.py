@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import oncekeeper
+from oncekeeper.errors import Interruption
 from tests.support.reference.text import codes, line, table
 
 
@@ -10,6 +11,7 @@ def markdown(*names: str) -> str:
     rows = []
     for name in names:
         error = getattr(oncekeeper, name)
-        bases = [base.__name__ for base in error.__bases__ if base is not oncekeeper.OncekeeperError]
+        shown = [BaseException if base is Interruption else base for base in error.__bases__]  # it is private
+        bases = [base.__name__ for base in shown if base is not oncekeeper.OncekeeperError]
         rows.append((f"`{name}`", codes(bases), line(error.__doc__)))
     return table(("error", "subclass of", "meaning"), rows)
