@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
@@ -78,6 +78,25 @@ class TaskHost:
         self.stoppers: dict[int, Callable[[], None]] = {}
         """By thread id: the function that stops a task which runs outside of Python. Other threads get a
         TimeIsUp."""
+
+
+class _Stopper:
+    """Not made by ``contextmanager``, which changes the errors that pass. That fails for a frozen dataclass."""
+
+    def __init__(self, stoppers: dict[int, Callable[[], None]], stop: Callable[[], None]) -> None:
+        self._stoppers = stoppers
+        self._stop = stop
+        self._outer: Callable[[], None] | None = None
+
+    def __enter__(self) -> None:
+        self._outer = self._stoppers.get(threading.get_ident())
+        self._stoppers[threading.get_ident()] = self._stop
+
+    def __exit__(self, *_: object) -> None:
+        if self._outer is None:
+            self._stoppers.pop(threading.get_ident(), None)
+        else:
+            self._stoppers[threading.get_ident()] = self._outer
 
 
 class Holding(Enum):
@@ -205,23 +224,14 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
         if (host := attempt_of(self).host) is not None and host.steward is not None:
             host.steward.progress(self, TaskProgress(done, total, cut(str(note), PROGRESS_CHARS_MAX)))
 
-    @contextmanager
-    def stopped_by(self, stop: Callable[[], None]) -> Iterator[None]:
+    def stopped_by(self, stop: Callable[[], None]) -> AbstractContextManager[None]:
         """Returns a context manager for a wait that TimeIsUp cannot interrupt, such as one for a lock.
 
         If the task is stopped meanwhile, the worker calls ``stop`` on another thread, instead of raising TimeIsUp
         in this one. ``stop`` must end the wait, and must neither block nor raise. Then raise TimeIsUp yourself. It
         has no effect in an async handler, which is cancelled, or in a process of its own, which is killed."""
-        host, thread = attempt_of(self).host, threading.get_ident()
-        stoppers = {} if host is None else host.stoppers
-        outer, stoppers[thread] = stoppers.get(thread), stop
-        try:
-            yield
-        finally:
-            if outer is None:
-                stoppers.pop(thread, None)
-            else:
-                stoppers[thread] = outer
+        host = attempt_of(self).host
+        return _Stopper({} if host is None else host.stoppers, stop)
 
 
 class CurrentWorker(msgspec.Struct, frozen=True):
