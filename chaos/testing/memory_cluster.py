@@ -237,12 +237,10 @@ class InMemoryCluster:
     def _next_ms(self) -> int | None:
         """Returns the next time at which something may happen; None if nothing waits for a time."""
         times = [at_ms for member in self._live() for at_ms in member.looks]
-        alive = {member.session for member in self._live()}
-        if alive:
-            # The sessions of dead nodes lapse, but that only matters if another node lives.
-            ledger = self._world.ledger
-            lost = [session for session in ledger.sessions.values() if session.session not in alive]
-            times += [self.now_ms + max(1, session.expires_ms - ledger.now_ms) for session in lost]
+        if self._live():  # the sessions of dead nodes lapse, but that only matters if another node lives
+            times += [
+                at_ms for each in self._members.values() if (at_ms := each.lapses_ms or 0) > self.now_ms
+            ]
         return max(self.now_ms + 1, min(times)) if times else None
 
     def _fires_ms(self) -> int | None:
@@ -261,6 +259,8 @@ class InMemoryCluster:
             self._world.propose((Advance("test", step_ms),))
             for member in self._live():
                 member.beat()
+            for member in self._members.values():
+                member.lapse()
         for member in self._live():
             member.tick()
 

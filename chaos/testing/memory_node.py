@@ -24,7 +24,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.pools.evidence import Evidence
 from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
-from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Testify, Testimony
+from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Lapse, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.worker.failures import failure_of, one_line, short_trace
@@ -63,6 +63,8 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
     ) -> None:
         super().__init__(world, CoordinatorSettings(node=name, delays=True), incarnation)
         self.marks = marks
+        self.lapses_ms: int | None = None
+        """When its session lapses; None while it lives."""
         self._crashes = crashes
         self._loop = loop
         self._handed: dict[int, Work] = {}
@@ -80,7 +82,15 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
     def die(self) -> None:
         """Ends the node. Its session lapses after the usual time."""
         self.alive = False
-        self.world.propose((Join(self.name, self.incarnation, SESSION_TIMEOUT_MS, speaks=NEWEST),))
+        if self.lapses_ms is None:
+            self.lapses_ms = self.world.now_ms + SESSION_TIMEOUT_MS
+
+    def lapse(self) -> None:
+        """Ends the session of a dead node if its time has come, as the leader does. The ledger itself would wait
+        for LIVE_TIMEOUT_MS."""
+        session = self.world.ledger.sessions.get(self.session)
+        if session is not None and self.lapses_ms is not None and self.lapses_ms <= self.world.now_ms:
+            self.world.propose((Lapse(session.session, session.expires_ms),))
 
     def know_handlers(self) -> None:
         self.feed(m.HandlersKnown(self.world.infos, SLOTS))
