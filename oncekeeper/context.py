@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
+from datetime import UTC, datetime
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
@@ -193,6 +194,14 @@ class CurrentTask(msgspec.Struct, frozen=True, weakref=True, dict=True):
     claimed_ms: int | None = None
     """This attempt was not claimed before this time, in milliseconds of the epoch. For a check it is often the time
     of the submit. 0: unknown. None: no node has claimed it, as in a test."""
+    scheduled_ms: int = 0
+    """The same as ``scheduled_at``, in milliseconds of the epoch; 0 for None."""
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time for which a schedule has submitted this task, in UTC. It is the same in every attempt, however
+        late that runs. None for other tasks, and for one that somebody has fired by hand."""
+        return datetime.fromtimestamp(self.scheduled_ms / 1000, UTC) if self.scheduled_ms else None
 
     @property
     def id_text(self) -> str:

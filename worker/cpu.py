@@ -215,8 +215,8 @@ class CpuRunner:
         clock, boot = time.clock_gettime_ns, BOOT_CLOCK
         lease, cells = self._journal.lease, self._journal.cells
         decode, call, new_context, child = calls.decode, calls.run, self._context.copy, forked
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms = task_fields(
-            work
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
+            task_fields(work)
         )
         spans = work.traceparents
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
@@ -256,7 +256,18 @@ class CpuRunner:
             if spans:
                 span = spans[position]
             self._running = task = CurrentTask(
-                task_id, handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms
+                task_id,
+                handler,
+                fence,
+                attempt,
+                queue,
+                due_ms,
+                ttr_ms,
+                span,
+                before,
+                tracestate,
+                claimed_ms,
+                scheduled_ms,
             )
             try:
                 value = new_context().run(call, task, arguments)

@@ -135,7 +135,7 @@ def _around_async(
 
 def task_fields(
     work: Work, position: int = 0
-) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int]:
+) -> tuple[str, int, int, str, int, int, str, TasksBefore, str, int, int]:
     """Returns the fields of CurrentTask that follow the id. They are the same for all tasks of a Work, except
     for ``work.traceparents``."""
     after = MixedIds(work.after.runs, work.after.keys, work.key_places) if work.key_places else work.after
@@ -151,6 +151,7 @@ def task_fields(
         before,
         work.tracestate,
         work.claimed_ms,
+        work.scheduled_ms,
     )
 
 

@@ -151,6 +151,7 @@ class Work(msgspec.Struct, frozen=True):
     tracestate: str = ""
     traceparents: tuple[str, ...] = ()  # instead of ``traceparent``, if each task has its own
     claimed_ms: int = 0  # epoch: the claim with this fence is not older than that; 0: unknown
+    scheduled_ms: int = 0  # epoch: the time for which a schedule has submitted its only task
 
 
 TOO_LATE = "it came too late for the limit under which it was claimed"

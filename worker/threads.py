@@ -420,8 +420,8 @@ class HandlerThreads:
         work, calls, entry, states, ids = batch.work, batch.calls, batch.entry << 32, batch.states, batch.ids
         is_check = work.mode is Mode.CHECK
         bodies, spans = work.bodies, work.traceparents
-        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms = task_fields(
-            work
+        handler, fence, attempt, queue, due_ms, ttr_ms, span, before, tracestate, claimed_ms, scheduled_ms = (
+            task_fields(work)
         )
         lease, cells = self._journal.lease, self._journal.cells
         latest = work.start_by_ms * 1_000_000 or sys.maxsize
@@ -475,6 +475,7 @@ class HandlerThreads:
                 before,
                 tracestate,
                 claimed_ms,
+                scheduled_ms,
             )
             ran += 1
             text, note, trace, cause, again_ms = None, "", "", None, 0

@@ -13,8 +13,8 @@ Joining must not change what users see:
 - each task keeps its header, its offset and its row in the store (``JoinedSlice`` in slices.py);
 - only tasks that were stored at nearly the same time change places;
 - the second copy of a task is not joined, so it stays behind the first one;
-- tasks are not joined if their own times decide what happens to them: delayed ones, dependents, and those of lines
-  for which ``may_join`` says no.
+- tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
+  dependents, and those of lines for which ``may_join`` says no.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import waits_for_queue, waits_for_value
+from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
@@ -69,7 +70,8 @@ def join(
     for piece in pieces:
         batch = piece.batch
         ids = batch.ids
-        if len(batch.bodies) > 1 or batch.due_ms or batch.after.runs or batch.after.keys:
+        has_times = batch.due_ms or batch.after.runs or batch.after.keys or (ids.keys and scheduled_ms(batch))
+        if len(batch.bodies) > 1 or has_times:
             seen.update(ids.keys)  # copies without a key are equal, so their order does not matter
             found.append(piece)
             continue
@@ -115,7 +117,9 @@ def join_placed(pieces: Sequence[TaskSlice], may_join: Callable[[TaskSlice], boo
     groups: dict[object, _Group] = {}
     for piece in pieces:
         batch, row = piece.batch, piece.row
-        is_plain = not (piece.weight or batch.due_ms or batch.after.runs or batch.after.keys)
+        is_plain = not (
+            piece.weight or batch.due_ms or batch.after.runs or batch.after.keys or scheduled_ms(batch)
+        )
         if not is_plain or piece.count > SPLIT_TASKS_MAX or (row and not waits_for_value(row.due_ms)):
             found.append(piece)
             continue

@@ -10,6 +10,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import Ids, ids_of, key_places
 from oncekeeper.dedup.pasts import Past
+from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
@@ -221,6 +222,7 @@ def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: in
         traceparents=traceparents,
         tracestate=piece.batch.tracestate,
         due_ms=piece.batch.due_ms,
+        scheduled_ms=scheduled_ms(piece.batch),
         queue=piece.batch.queue,
         after=piece.batch.after,
         key_places=key_places(piece.batch.after),

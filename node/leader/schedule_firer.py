@@ -45,7 +45,8 @@ from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidSchedule, LogUnusable
 from oncekeeper.log.port import UnknownAppend, Unsent
-from oncekeeper.message.envelope import TaskBatch, time_text
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.firings import fired_by
 from oncekeeper.raft.ledger.commands import (
     Answer,
     Command,
@@ -84,7 +85,7 @@ def firing_task(firing: Firing, now_ms: int) -> TaskBatch:
         bodies=(timetable.body,),
         ttr_ms=timetable.ttr_ms,
         submitted_ms=now_ms,
-        submitted_by=f"schedule {firing.name} for {time_text(firing.at_ms)}",
+        submitted_by=fired_by(firing.name, firing.at_ms),
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from oncekeeper.dedup.ids import TaskId, ids_of, key_places
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable, fresh
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import LOST_AGAIN, NO_SUSPECT, RULED, rule
@@ -70,6 +71,7 @@ async def _ask(node: NodeApi, task_id: TaskId, fence: int, batch: TaskBatch | No
         traceparent=batch.traceparent,
         tracestate=batch.tracestate,
         due_ms=batch.due_ms,
+        scheduled_ms=scheduled_ms(batch),
         claimed_ms=batch.submitted_ms,
         queue=batch.queue,
         after=batch.after,

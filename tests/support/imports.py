@@ -73,6 +73,7 @@ PURE = (
     "oncekeeper/text/words.py",
     "oncekeeper/log/children.py",
     "oncekeeper/log/delay_port.py",
+    "oncekeeper/message/firings.py",
     "oncekeeper/message/flows.py",
     "oncekeeper/log/partitioning.py",
     "oncekeeper/log/port.py",

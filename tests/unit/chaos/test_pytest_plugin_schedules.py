@@ -238,3 +238,32 @@ def test_one_firing_waits_behind_a_dead_letter_of_its_order(cluster: InMemoryClu
     cluster.retry(*cluster.dead_letters())
     cluster.advance("90s")
     assert [cluster.status(each) for each in cluster.fired(sync)] == ["executed"] * 3
+
+
+@pytest.mark.parametrize("options", [{}, {"concurrency": 5, "per": "day"}], ids=["plain", "with a rule"])
+def test_each_task_of_a_schedule_knows_its_time_in_every_attempt(options: dict[str, Any]) -> None:
+    reports, ran, down = App("reports"), [], [True]
+
+    @reports.task(schedule="30 2 * * *", catch_up="all", retries=1, retry_delay="1h", **options)
+    def report(day: int = 0) -> None:
+        ran.append(current_task().scheduled_at)
+        assert not down
+
+    @report.delayed
+    def later(day: int = 0) -> None:
+        pytest.fail("a schedule's task is no delayed task")
+
+    days = [datetime(2026, 1, day, 2, 30, tzinfo=UTC) for day in (1, 2, 3)]
+    with InMemoryCluster(nodes=1) as cluster:
+        cluster.use(reports)
+        cluster.kill("n1")
+        cluster.advance("3d")
+        cluster.start("n1")
+        cluster.advance("2h")
+        down.clear()
+        for task_id in cluster.dead_letters():
+            cluster.retry(task_id)
+        cluster.run()
+        assert sorted(ran) == sorted(days * 3)
+        report.submit().result()
+    assert ran[-1] is None
