@@ -32,6 +32,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
+from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
 from oncekeeper.message.envelope import check_key, check_options
 from oncekeeper.message.times import wall_ms
@@ -210,6 +211,7 @@ class App:
         self.handlers: dict[str, Handler] = {}
         self.outbox: DatabaseOutbox | None = None
         if outbox is not None:
+            require("sqlalchemy", by="App(outbox=...)")
             # Not at the top: SQLAlchemy is slow to import, and may not be installed.
             from oncekeeper.sql.engine_outbox import EngineOutbox
 

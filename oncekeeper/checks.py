@@ -31,6 +31,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import CheckStrategy, Found
+from oncekeeper.host.libraries import require
 from oncekeeper.message.times import Duration, duration_ms
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ def sql(
     task, this function is called with the handler's arguments. It returns what the handler would have returned. It
     may be async.
     """
+    require("sqlalchemy", by="checks.sql")
     # SQLAlchemy is slow to import.
     import oncekeeper.sql.engines  # noqa: F401
     from oncekeeper.sql.marks import SqlMarks

@@ -9,7 +9,11 @@ from __future__ import annotations
 
 import sqlalchemy as sa
 
+from oncekeeper.host.libraries import require
+
 __all__ = ["marks", "metadata", "outbox"]
+
+require("sqlalchemy", by="oncekeeper.tables")
 
 
 def outbox(metadata: sa.MetaData) -> sa.Table:

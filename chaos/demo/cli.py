@@ -10,6 +10,7 @@ import typer
 
 from oncekeeper.cli.options import JsonOption
 from oncekeeper.cli.output import BAD_USAGE, DONE, FAILED, CliError, print_json
+from oncekeeper.host.libraries import require
 
 ORDERS_MIN = 100  # fewer orders would be done before anything could be killed
 ORDERS_MAX = 10_000_000
@@ -38,6 +39,7 @@ def demo(
     json: JsonOption = False,
 ) -> int:
     """Charge orders on three nodes, kill the leader and workers, and count the money."""
+    require("sqlalchemy", by="oncekeeper demo")
     if not ORDERS_MIN <= orders <= ORDERS_MAX:
         raise CliError(f"orders={orders} must be from {ORDERS_MIN} to {ORDERS_MAX}", BAD_USAGE)
     if dir is not None and dir.exists() and (not dir.is_dir() or any(dir.iterdir())):

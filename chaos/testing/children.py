@@ -208,7 +208,7 @@ def watch_engines() -> None:
         event.listen(engine, "engine_connect", _note_engine)
 
 
-def _note_engine(connection: Any) -> None:
+def _note_engine(connection: Any, *_: object) -> None:  # SQLAlchemy 1 gives a second argument
     _engines.add(connection.engine)
 
 
@@ -216,4 +216,4 @@ def _leave_connections() -> None:
     for each in list(_engines):
         # Keep the pool; if it were collected, it would close the parent's connections.
         _kept.append(each.pool)
-        each.dispose(close=False)
+        each.pool = each.pool.recreate()  # as dispose(close=False), which SQLAlchemy 1.3 lacks

@@ -105,7 +105,7 @@ class CrashPoints:
         if not in_process and not IS_POSIX:
             raise CrashPointsError("this system cannot fork a process for the handler: pass in_process=True")
         oracle, own = oracle_of(effects, observe), OwnCode(_files(task.handler, into))
-        walk = _Walked(self, task.handler, arguments, oracle, setup, own, in_process)
+        walk = _Walked(self, task, arguments, oracle, setup, own, in_process)
         report = walk.report()
         if fail and report.lies:
             raise AssertionError(str(report))
@@ -118,13 +118,14 @@ class _Walked:
     def __init__(
         self,
         settings: CrashPoints,
-        handler: Handler,
+        task: Submitter[Any, Any],
         arguments: Mapping[str, Any] | Callable[[int], Mapping[str, Any]],
         oracle: Oracle,
         setup: Callable[[], object] | None,
         own: OwnCode,
         in_process: bool,
     ) -> None:
+        handler = task.handler
         if handler.on_doubt not in ("check", "rerun"):
             raise InvalidHandler(
                 f'{handler.name}: on_doubt="{handler.on_doubt}" asks nobody after a crash, so there is nothing to '
@@ -133,6 +134,7 @@ class _Walked:
         handler.verify()
         self._settings = settings
         self._handler = handler
+        self._app = task.app
         self._calls = calls_of(handler)
         self._given = arguments
         self._oracle = oracle
@@ -191,7 +193,7 @@ class _Walked:
             self._oracle.learn(values)
         except OracleError as error:
             raise CrashPointsError(f"{self._handler.name}: after a whole run {error}") from None
-        self._whole = different_tasks(self._notes)
+        self._whole = self._submitted()
         different, order, libraries = ended.notes[-1]
         different = [Place(*each) for each in different]
         return [different[number] for number in order], libraries
@@ -208,7 +210,7 @@ class _Walked:
         if place not in (NEVER, START):
             self._run_until(place, turn, values, task)
         effect = self._oracle.effect(values)
-        submitted = different_tasks(self._notes).total()
+        submitted = self._submitted().total()
         answer, error, again = self._go_on(values, task, effect)
         # With on_doubt="rerun" there is no answer that could be a lie. The second run shows whether it does harm.
         lie = lie_about(effect, answer) if self._handler.on_doubt == "check" else ""
@@ -216,8 +218,9 @@ class _Walked:
             lie = again
             if not lie and (after := self._oracle.effect(values)) != ONCE:
                 lie = f"run again, as it asked for, the effect stands: {after}"
+        in_the_end = self._submitted()
         if answer is not None and not lie:
-            lie = wrong_submits(different_tasks(self._notes), self._whole, runs_again=not answer)
+            lie = wrong_submits(in_the_end, self._whole, runs_again=not answer)
         return Finding(place=place, effect=effect, submitted=submitted, answer=answer, error=error, lie=lie)
 
     def _run_until(self, place: Place, turn: int, values: Mapping[str, Any], task: CurrentTask) -> None:
@@ -270,6 +273,7 @@ class _Walked:
         if self._setup is not None:
             self._setup()
         beside_the_loop(lambda: prepare_marks(self._handler))  # ``setup`` may have emptied all tables
+        self._take_outbox()
         self._notes.clear()
         given = self._given
         values = given(self._runs) if callable(given) else given
@@ -281,6 +285,20 @@ class _Walked:
         # Use a random id. Otherwise marks of an earlier test in the same database would count for this task.
         task = CurrentTask(os.urandom(16), self._handler.name, self._runs * 2, 1, self._handler.queue)
         return values, task
+
+    def _submitted(self) -> Counter[str]:
+        """Returns how many tasks each handler has got since ``setup``. Call it after the effect was measured,
+        because the test's function may look into the outbox."""
+        self._take_outbox()
+        return different_tasks(self._notes)
+
+    def _take_outbox(self) -> None:
+        """Creates the outbox's table, and notes the tasks of its rows. They must not stay there for the next test.
+        Django's tests empty the table themselves, and its connections would not survive the next fork."""
+        if hasattr(self._app.outbox, "engine"):
+            with submits_noted(lambda word, tasks: self._notes.append((word, tasks)), ()) as cluster:
+                cluster.use(self._app)
+                cluster._take_outbox(self._app)
 
     def _process(self, work: Callable[[Callable[[object], None]], None], what: str) -> ChildEnd:
         def act(note: Callable[[object], None]) -> None:

@@ -19,6 +19,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
+from unittest import mock
 
 from oncekeeper.app import App
 from oncekeeper.chaos.testing.coordinator_driver import Marks
@@ -30,6 +31,7 @@ from oncekeeper.chaos.testing.memory_node import SESSION_TIMEOUT_MS, MemoryNode
 from oncekeeper.chaos.testing.schedules import MemoryScheduleFirer, rule
 from oncekeeper.chaos.testing.world import EPOCH_MS, STEP_MS_MAX, MemoryWorld
 from oncekeeper.client import Client
+from oncekeeper.context import running_task
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
@@ -99,6 +101,8 @@ class InMemoryCluster:
             return
         app.verify()
         self._clients[app] = app.use(self.client)
+        if app.outbox is not None:
+            app.outbox.is_in_test = True
         self._world.handlers |= app.handlers
         for name, calls in calls_of_app(app).items():
             self._world.calls[name], self._world.infos[name] = calls, calls.info
@@ -121,15 +125,24 @@ class InMemoryCluster:
         self._loop.close()
         for app, client in self._clients.items():
             app.use(client)
+            if app.outbox is not None:
+                app.outbox.is_in_test = False
         self._clients.clear()
 
     def __enter__(self) -> InMemoryCluster:
         def client_of(app: App) -> Client:
             self.use(app)
-            if not self._running:  # a handler may have locked the database
+            # A handler may have locked the database, and checks.sql would take our writes for its own.
+            if not self._running and running_task() is None:
                 self._take_outbox(app)
             return self.client
 
+        def put_row(submitter: Submitter[Any, Any], *arguments: Any) -> Any:
+            self.use(submitter.app)  # submit_in asks for no client
+            return own_put(submitter, *arguments)
+
+        own_put = Submitter._put
+        self._setup.enter_context(mock.patch.object(Submitter, "_put", put_row))
         # Replace the client of every application, because a handler may submit tasks of another application. No
         # task of a test may get into a real log.
         self._own_client = vars(App)["client"]

@@ -30,7 +30,9 @@ STORED = "stored"  # at once, without waiting for the handler to return
 
 
 @contextmanager
-def submits_noted(note: Callable[[str, list[Submit]], None], notes: Sequence[Note]) -> Iterator[None]:
+def submits_noted(
+    note: Callable[[str, list[Submit]], None], notes: Sequence[Note]
+) -> Iterator[InMemoryCluster]:
     """Makes all clients of this process submit to a cluster in memory. That cluster runs a task only if the handler
     waits for its result.
 
@@ -84,7 +86,7 @@ def submits_noted(note: Callable[[str, list[Submit]], None], notes: Sequence[Not
         mock.patch.object(KeptResults, "has_returned", return_value=RETURNED in dict(notes)),
         mock.patch.object(KeptResults, "store_noted", store_noted),
     ):
-        yield
+        yield cluster
 
 
 def _submits_of(batches: Sequence[TaskBatch]) -> list[Submit]:

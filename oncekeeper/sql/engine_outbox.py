@@ -8,15 +8,17 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import event, orm
 from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.schema import CreateTable
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from oncekeeper import tables
-from oncekeeper.errors import InvalidTask
+from oncekeeper.errors import InvalidTask, SubmitFailed
 from oncekeeper.sql.database import Execute
 from oncekeeper.sql.engines import (
     check_dialect,
@@ -38,12 +40,18 @@ if TYPE_CHECKING:
     from oncekeeper.client import Client
     from oncekeeper.handlers import Handler
 
+T = TypeVar("T")
+
 WHICH = {
     # No two servers start in the same microsecond, and every user may ask this.
     "postgresql": "SELECT CAST(pg_postmaster_start_time() AS text), CAST(current_database() AS text)",
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
 }
 """For each dialect, a query whose answer identifies the database."""
+HAS_TABLE = {
+    "postgresql": f"SELECT 1 WHERE to_regclass('{TABLE}') IS NOT NULL",
+    "sqlite": f"SELECT 1 FROM pragma_table_info('{TABLE}')",
+}
 
 _log = logging.getLogger("oncekeeper.outbox")
 
@@ -64,6 +72,7 @@ class EngineOutbox(DatabaseOutbox):
         self._engine: sa.Engine = engine.execution_options(isolation_level=self._level)
         self._place = place_of(engine.url)  # now, because a relative path says nothing after a chdir
         self._also_ours: set[str] = set()  # other addresses that lead to the same database
+        self._has_table = False
         self.table = tables.outbox(sa.MetaData())
         # A schema_translate_map of the application is for its own tables. SQLAlchemy has no public way to say so.
         self.table._use_schema_map = False
@@ -98,14 +107,26 @@ class EngineOutbox(DatabaseOutbox):
                 "transaction", "belongs to an asynchronous driver: use an AsyncSession of SQLAlchemy instead"
             )
         elif callable(getattr(transaction, "cursor", None)):
-            for values in rows:
-                _put_by_cursor(transaction, values)
+            self._put_by_cursor(transaction, rows)
         else:
             raise InvalidTask(
                 "transaction",
                 "must be a Session or Connection of SQLAlchemy, Django's connection, or one of a database driver, "
                 f"not {type(transaction).__name__}",
             )
+
+    def _put_by_cursor(self, connection: Any, rows: Sequence[Mapping[str, Any]]) -> None:
+        """``connection``: of Django, or of a driver that follows PEP 249."""
+        vendor = getattr(connection, "vendor", "")  # Django's
+        if vendor and not connection.in_atomic_block:
+            raise _no_transaction("use `with transaction.atomic():`")
+        if not vendor and commits_at_once(connection):
+            raise _no_transaction("its autocommit is on, so it needs a BEGIN")
+        self._need_table(partial(_by_cursor, connection))
+        mark = "?" if type(connection).__module__.partition(".")[0] == "sqlite3" else "%s"
+        for values in rows:
+            names, marks = ", ".join(f'"{name}"' for name in values), ", ".join([mark] * len(values))
+            _by_cursor(connection, f"INSERT INTO {TABLE} ({names}) VALUES ({marks})", tuple(values.values()))
 
     def put_owned(
         self, client: Callable[[], Client], connection: sa.Connection, submits: list[Submit]
@@ -120,7 +141,8 @@ class EngineOutbox(DatabaseOutbox):
         return submitted
 
     def _check(self, connection: sa.Connection) -> None:
-        """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads."""
+        """Raises InvalidTask if this connection commits at once, or leads to a database that no node reads.
+        Raises SubmitFailed if the table is missing."""
         if is_autocommit(connection) or commits_at_once(connection.connection.driver_connection):
             raise _no_transaction("it is in AUTOCOMMIT mode")
         there, ours = place_of(connection.engine.url), self._place
@@ -133,6 +155,21 @@ class EngineOutbox(DatabaseOutbox):
                     "A Session with binds also needs an engine for all other tables: Session(engine, binds=...)",
                 )
             self._also_ours.add(there)
+        self._need_table(executor(connection))
+
+    def _need_table(self, execute: Execute) -> None:
+        """Raises SubmitFailed if there is no table, before an INSERT breaks the caller's transaction. In a test it
+        creates the table in that transaction: another one might wait for the caller's lock."""
+        if self.is_in_test or not self._has_table:
+            self._has_table = bool(execute(HAS_TABLE[self.dialect]))
+        if self._has_table:
+            return
+        if not self.is_in_test:
+            raise SubmitFailed(
+                f"the table {TABLE} is missing: create it with `oncekeeper tables MODULE:APP`, or by a migration "
+                "that knows oncekeeper.tables.metadata"
+            )
+        execute(str(CreateTable(self.table).compile(dialect=self._engine.dialect)))
 
     def _is_ours(self, connection: sa.Connection) -> bool:
         """Whether the connection leads to the outbox's database. One database can have many addresses, for example
@@ -157,6 +194,28 @@ class EngineOutbox(DatabaseOutbox):
         an async driver belong to the event loop that has opened them."""
         engine = sa.Engine(self._engine.pool.recreate(), self._engine.dialect, self._engine.url)
         return engine.execution_options(isolation_level=self._level)
+
+    def create(self) -> None:
+        self._blocking(super().create)
+
+    def move(self, client: Client) -> int:
+        return self._blocking(partial(super().move, client))
+
+    def _blocking(self, work: Callable[[], T]) -> T:
+        """Calls ``work``, which uses our engine. An async engine needs an event loop for that, and connections that
+        belong to this loop."""
+        if not self._engine.dialect.is_async:
+            return work()
+
+        def apart() -> T:
+            shared, self._engine = self._engine, self._apart()
+            try:
+                return work()
+            finally:
+                self._engine.dispose()
+                self._engine = shared
+
+        return _on_own_loop(apart)
 
     def serve(self, client: Client) -> None:
         if self._engine.dialect.is_async:
@@ -191,24 +250,20 @@ class EngineOutbox(DatabaseOutbox):
                 return executor(connection)(statement, parameters)
 
         if self._engine.dialect.is_async:
-            with ThreadPoolExecutor(1) as thread:  # the calling thread may have an event loop already
-                return thread.submit(lambda: asyncio.run(greenlet_spawn(apart))).result()
+            return _on_own_loop(apart)
         return apart() if is_apart else rows_of(self._engine)
 
 
-def _put_by_cursor(connection: Any, values: Mapping[str, Any]) -> None:
-    """``connection``: of Django, or of a driver that follows PEP 249."""
-    kind = type(connection).__module__.partition(".")[0]
-    vendor = getattr(connection, "vendor", "")  # Django's
-    if vendor and not connection.in_atomic_block:
-        raise _no_transaction("use `with transaction.atomic():`")
-    if not vendor and commits_at_once(connection):
-        raise _no_transaction("its autocommit is on, so it needs a BEGIN")
-    mark = "?" if kind == "sqlite3" else "%s"
-    names, marks = ", ".join(f'"{name}"' for name in values), ", ".join([mark] * len(values))
+def _on_own_loop(work: Callable[[], T]) -> T:
+    with ThreadPoolExecutor(1) as thread:  # the calling thread may have an event loop already
+        return thread.submit(lambda: asyncio.run(greenlet_spawn(work))).result()
+
+
+def _by_cursor(connection: Any, statement: str, *parameters: Any) -> Sequence[Sequence[Any]]:
     cursor = connection.cursor()
     try:
-        cursor.execute(f"INSERT INTO {TABLE} ({names}) VALUES ({marks})", tuple(values.values()))
+        cursor.execute(statement, *parameters)
+        return cursor.fetchall() if cursor.description else ()
     finally:
         cursor.close()
 

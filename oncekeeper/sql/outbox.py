@@ -45,6 +45,8 @@ class DatabaseOutbox:
 
     takes_submits = False
     """Whether ``transaction_here`` may return a transaction."""
+    is_in_test = False
+    """Whether a cluster in memory takes the rows. No node has made the table then, and tests drop it at will."""
 
     def __init__(self, app: str, databases: Sequence[UserDatabase], handlers: Mapping[str, Handler]) -> None:
         self._app = app
