@@ -1,13 +1,12 @@
-"""examples/shop sells, while its nodes and its bank are killed: each order is charged once, and has one receipt."""
+"""examples/shop sells, while its nodes and its bank are killed: each order takes effect once."""
 
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
-from collections import Counter
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from email import message_from_bytes
@@ -21,12 +20,12 @@ from aiosmtpd.controller import Controller
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
-from tests.support.cli_shop import oncekeeper
-from tests.support.docs import DOCS
+from tests.support.cli_shop import oncekeeper, whole_answer
+from tests.support.docs import examples
 from tests.support.postgres import running_postgres
 
 SHOP = Path(__file__).resolve().parents[2] / "examples" / "shop"
-ORDERS = 60
+ORDERS = 30
 
 
 class Mailbox:
@@ -72,65 +71,158 @@ def killed_after(web: Web) -> Iterator[Web]:
         web.kill()
 
 
+@pytest.fixture
+def database(monkeypatch: pytest.MonkeyPatch) -> Iterator[sa.Engine]:
+    """A new database, which the shop and its tests get."""
+    with running_postgres() as port:
+        url = f"postgresql+psycopg://postgres@127.0.0.1:{port}/postgres"
+        monkeypatch.setenv("SHOP_DATABASE", url)
+        monkeypatch.setenv("SHOP_TEST_DATABASE", url)
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        yield engine
+
+
+def in_the_shop(module: str, *arguments: str) -> str:
+    command = [sys.executable, "-m", module, *arguments]
+    ended = subprocess.run(command, cwd=SHOP, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+def column(database: sa.Engine, query: str) -> list[Any]:
+    with database.begin() as connection:
+        found = connection.execute(sa.text(query))
+        return list(found.scalars()) if found.returns_rows else []
+
+
+def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(database: sa.Engine) -> None:
+    """One of them fails if Alembic's autogenerate finds a change."""
+    assert "3 passed" in in_the_shop("pytest", "-q", "-p", "no:cacheprovider", "-p", "no:django")
+    tables = {"alembic_version", "bookings", "oncekeeper_effects", "oncekeeper_outbox", "orders"}
+    assert set(sa.inspect(database).get_table_names()) == tables
+
+
+# While the test holds the advisory lock, a transaction with a booking waits in its COMMIT.
+GATE = """
+    CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql
+      AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON bookings INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()"""
+WAITING = "SELECT pid FROM pg_locks WHERE NOT granted AND locktype = '{}'"
+
+
 @pytest.mark.nightly
-def test_each_order_is_charged_once_and_has_one_receipt(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_each_order_is_charged_and_booked_once_and_has_one_receipt(
+    database: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop_port, bank_port, smtp_port = free_ports(3)
-    mailbox = Mailbox()
+    mailbox, ids = Mailbox(), []
+    for name, value in {
+        "SHOP_BANK": f"http://127.0.0.1:{bank_port}",
+        "SHOP_SMTP": f"127.0.0.1:{smtp_port}",
+        "BANK_FILE": str(tmp_path / "bank.db"),
+        "ONCEKEEPER_CLUSTER": str(tmp_path / "oncekeeper-data"),
+    }.items():
+        monkeypatch.setenv(name, value)
+    in_the_shop("alembic", "upgrade", "head")
+    column(database, GATE)
+
+    def order(cents: int) -> None:
+        wanted = {"email": f"c{len(ids)}@example.org", "cents": cents}
+        ids.append(httpx.post(f"{shop.url}/orders", json=wanted, timeout=30).json()["id"])
+
+    def kill_all_nodes() -> None:
+        """Returns when no worker of the killed nodes can go on."""
+        nodes = [each["pid"] for each in whole_answer(tmp_path, "nodes")["nodes"]]
+        workers = [pid for node in nodes for pid in children_of(node)]
+        for pid in nodes:
+            os.kill(pid, signal.SIGKILL)
+        eventually("the workers have ended", lambda: not any(map(is_running, workers)))
+
+    def counts() -> tuple[int, int, int]:
+        tasks = oncekeeper(tmp_path, "wait", "--idle", "--timeout", "120")["tasks"]
+        return tasks["executed"], tasks["dead"], tasks["suspect"]
+
     with ExitStack() as stack:
-        postgres = stack.enter_context(running_postgres())
-        database = f"postgresql+psycopg://postgres@127.0.0.1:{postgres}/postgres"
-        for name, value in {
-            "SHOP_DATABASE": database,
-            "SHOP_BANK": f"http://127.0.0.1:{bank_port}",
-            "SHOP_SMTP": f"127.0.0.1:{smtp_port}",
-            "BANK_FILE": str(tmp_path / "bank.db"),
-            "ONCEKEEPER_CLUSTER": str(tmp_path / "oncekeeper-data"),
-        }.items():
-            monkeypatch.setenv(name, value)
         smtp = Controller(mailbox, hostname="127.0.0.1", port=smtp_port)
         smtp.start()
         stack.callback(smtp.stop)
         bank = stack.enter_context(killed_after(Web("bank:web", bank_port)))
+        shop = stack.enter_context(killed_after(Web("shop.web:web", shop_port)))
+        gate = stack.enter_context(database.connect())
+
+        # The very first booking is killed before its commit. The check must find that out without a person.
+        gate.execute(sa.text("LOCK TABLE bookings"))
+        order(999)
         oncekeeper(tmp_path, "cluster", "up", "--app", "shop.app:app", "--app-dir", str(SHOP), "--detach")
         stack.callback(oncekeeper, tmp_path, "cluster", "down", "--timeout", "5")
-        shop = stack.enter_context(killed_after(Web("shop.web:web", shop_port)))
-
-        ids = []
-        for number in range(ORDERS):
-            # One of ten customers orders more than the bank gives.
-            order = {"email": f"c{number}@example.org", "cents": 200_000 if number % 10 == 0 else 999}
-            ids.append(httpx.post(f"{shop.url}/orders", json=order, timeout=30).json()["id"])
-            if number % 30 == 15:
-                os.kill(oncekeeper(tmp_path, "nodes")["nodes"][number // 30]["pid"], signal.SIGKILL)
+        eventually("a booking waits", lambda: column(database, WAITING.format("relation")), 120)
+        kill_all_nodes()
+        gate.rollback()
+        for number in range(1, ORDERS):
+            order(200_000 if number % 10 == 5 else 999)  # one of ten is more than the bank gives
+            if number == ORDERS // 2:
                 bank.kill()
                 bank.start()
-        engine = sa.create_engine(database)
-
-        def statuses() -> Counter[str]:
-            with engine.connect() as connection:
-                return Counter(connection.execute(sa.text("SELECT status FROM orders")).scalars())
-
         paid = ORDERS * 9 // 10
-        eventually(
-            "all orders are decided", lambda: statuses() == {"paid": paid, "declined": ORDERS - paid}, 120
-        )
         eventually("all receipts are sent", lambda: len(set(mailbox.mails)) == paid, 120)
-        counts = oncekeeper(tmp_path, "wait", "--idle", "--timeout", "120")["tasks"]
-        assert (counts["executed"], counts["dead"], counts["suspect"]) == (ORDERS + paid, 0, 0)
-        with sa.create_engine(f"sqlite:///{tmp_path}/bank.db").connect() as connection:
-            assert connection.execute(sa.text("SELECT count(*) FROM charges")).scalar() == paid
-        receipts = Counter(subject for _, subject in set(mailbox.mails))
-        assert set(receipts.values()) == {1}
-        assert len(receipts) == paid
-        assert re.fullmatch(r"<receipt-\d+@example.org>", mailbox.mails[0][0])
-        assert httpx.get(f"{shop.url}/orders/{ids[0]}").json() == {"status": "declined"}
-        engine.dispose()
+        assert counts() == (2 * ORDERS + paid, 0, 0)
+
+        # Another one is killed in its commit, and a script empties the table of marks before the check is asked.
+        gate.execute(sa.text("SELECT pg_advisory_xact_lock(1)"))
+        order(999)
+        eventually("a booking commits", lambda: column(database, WAITING.format("advisory")), 120)
+        script = threading.Thread(target=column, args=(database, "TRUNCATE oncekeeper_effects"))
+        script.start()
+        eventually("the script waits for it", lambda: column(database, WAITING.format("relation")))
+        kill_all_nodes()
+        gate.rollback()
+        script.join()
+        log = tmp_path / "oncekeeper-data" / "nodes"
+        eventually(
+            "the check says that it cannot tell",
+            lambda: any("emptied or restored" in each.read_text() for each in log.glob("*/**/*.log")),
+            120,
+        )
+        paid += 1
+        eventually("the last receipt is sent", lambda: len(set(mailbox.mails)) == paid, 120)
+        eventually("the booking is in doubt", lambda: oncekeeper(tmp_path, "status")["tasks"]["suspect"] == 1)
+
+        assert httpx.get(f"{shop.url}/orders/{ids[5]}").json() == {"status": "declined"}
+        paid_ids = column(database, "SELECT id FROM orders WHERE status = 'paid' ORDER BY id")
+        assert column(database, "SELECT order_id FROM bookings ORDER BY order_id") == paid_ids
+        assert column(sa.create_engine(f"sqlite:///{tmp_path}/bank.db"), "SELECT count(*) FROM charges") == [
+            paid
+        ]
+        assert set(mailbox.mails) == {
+            (f"<receipt-{each}@example.org>", f"Receipt {each}") for each in paid_ids
+        }
 
 
-def test_the_page_shows_the_code_of_the_example() -> None:
+def children_of(pid: int) -> list[int]:
+    return [
+        int(each)
+        for file in Path(f"/proc/{pid}/task").glob("*/children")
+        for each in file.read_text().split()
+    ]
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize(
+    ("page", "blocks"),
+    [
+        ("start/fastapi.md", slice(None)),
+        ("guides/transactions.md", slice(1, 2)),
+        ("guides/testing.md", slice(4, None)),
+    ],
+)
+def test_the_pages_show_the_code_of_the_example(page: str, blocks: slice) -> None:
     code = "\n".join(file.read_text() for file in SHOP.rglob("*.py"))
-    shown = re.findall(r"```python\n(.*?)```", (DOCS / "start/fastapi.md").read_text("utf-8"), re.S)
-    assert len(shown) == 3
+    shown = examples(page, "python")[blocks]
+    assert shown
     assert [block for block in shown if block not in code] == []

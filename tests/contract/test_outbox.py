@@ -29,9 +29,19 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from oncekeeper import App, Handle, InvalidHandler, InvalidTask, KeyConflict, UnknownTask
+from oncekeeper import (
+    App,
+    Handle,
+    InvalidHandler,
+    InvalidTask,
+    KeyConflict,
+    SubmitFailed,
+    UnknownTask,
+    tables,
+)
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.cli.program import run
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.message.times import wall_ms
 from oncekeeper.sql import late_client, outbox
@@ -842,3 +852,60 @@ def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(p
     assert moves.move(second) == 2
     assert second.bodies == [b'{"account":1,"number":%d}' % number for number in (1, 2)]
     moves.engine.dispose()
+
+
+def without_a_table(place: str) -> None:
+    engine = sa.create_engine(place)
+    tables.outbox(sa.MetaData()).drop(engine, checkfirst=True)
+    engine.dispose()
+
+
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+def test_a_missing_table_is_named_with_its_command_and_a_test_gets_one(
+    way: Way, database: str, postgres: str, tmp_path: Path
+) -> None:
+    place = f"sqlite:///{tmp_path}/shop.db" if database == "sqlite" else f"postgresql+psycopg://{postgres}"
+    ran: list[int] = []
+
+    @App("shop", outbox=place).task
+    def charge(order_id: int) -> None:
+        ran.append(order_id)
+
+    without_a_table(place)
+    with pytest.raises(SubmitFailed, match="oncekeeper_outbox is missing: .* `oncekeeper tables MODULE:APP`"):
+        way(place, lambda transaction: charge.submit_in(transaction, 1), True)
+    with InMemoryCluster() as cluster:
+        for order_id in (2, 3):
+            without_a_table(place)
+            way(place, lambda transaction, order_id=order_id: charge.submit_in(transaction, order_id), True)
+            cluster.run_until_idle()
+    assert ran == [2, 3]
+
+
+async def test_a_cluster_in_memory_takes_the_rows_of_an_async_engine(tmp_path: Path) -> None:
+    engine, ran = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"), []
+
+    @App("shop", outbox=engine).task
+    def charge(order_id: int) -> None:
+        ran.append(order_id)
+
+    with InMemoryCluster() as cluster:
+        async with AsyncSession(engine) as session, session.begin():
+            charge.submit_in(session, 7)
+        cluster.run_until_idle()
+    await engine.dispose()
+    assert ran == [7]
+
+
+def test_the_command_creates_the_tables_that_the_metadata_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    (tmp_path / "with_tables.py").write_text(
+        f"from oncekeeper import App, checks\napp = App('shop', outbox={url!r})\n"
+        f"@app.task(on_doubt=checks.sql({url!r}))\ndef charge() -> None: ...\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    assert [run(["tables", "with_tables:app", "--app-dir", str(tmp_path)]) for _ in range(2)] == [0, 0]
+    assert sa.inspect(sa.create_engine(url)).get_table_names() == sorted(tables.metadata.tables)

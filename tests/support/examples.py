@@ -15,13 +15,14 @@ COMMANDS = "cluster/test_commands_of_pages.py"
 ONE_MACHINE = "cluster/test_procedures_of_one_machine.py"
 PROCEDURES = "cluster/test_procedures.py"
 POSTGRES = "cluster/test_postgres_procedures.py"
+SHOP = "cluster/test_example_shop.py"
 RECOVERY = "cluster/test_recovery.py"
 
 TESTED_BY: dict[str, dict[str, int]] = {
     "README.md": {COMMANDS: 3},
     "start/django-tasks.md": {"cluster/test_django_tasks.py": 2},
     "start/django.md": {"cluster/test_django_page.py": 7},
-    "start/fastapi.md": {COMMANDS: 2, "cluster/test_example_shop.py": 3},
+    "start/fastapi.md": {COMMANDS: 2, SHOP: 4},
     "start/flask.md": {"cluster/test_flask_page.py": 3},
     "start/from-celery.md": {
         "cluster/test_celery_django.py": 3,
@@ -36,9 +37,9 @@ TESTED_BY: dict[str, dict[str, int]] = {
     "guides/other-languages.md": {COMPARED: 3},
     "guides/per-customer.md": {GUIDES: 1},
     "guides/schedules.md": {GUIDES: 1, COMMANDS: 1},
-    "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 4},
+    "guides/testing.md": {"unit/chaos/test_pytest_plugin.py": 4, SHOP: 2},
     "guides/together.md": {GUIDES: 6, COMMANDS: 1},
-    "guides/transactions.md": {GUIDES: 2, "contract/test_outbox.py": 1},
+    "guides/transactions.md": {GUIDES: 1, SHOP: 1, "contract/test_outbox.py": 1},
     "guides/workers.md": {GUIDES: 4, "unit/oncekeeper/test_sentry.py": 1},
     "operate/backup.md": {ONE_MACHINE: 3, RECOVERY: 2, COMPARED: 1},
     "operate/cluster.md": {ONE_MACHINE: 2, RECOVERY: 3},

@@ -1,13 +1,10 @@
 """The web application: takes orders."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
-from shop.database import Base, Order, engine
+from shop.database import Order, engine
 from shop.tasks.payments import charge
 
 
@@ -16,13 +13,7 @@ class NewOrder(BaseModel):
     cents: int
 
 
-@asynccontextmanager
-async def lifespan(web: FastAPI) -> AsyncIterator[None]:
-    Base.metadata.create_all(engine)
-    yield
-
-
-web = FastAPI(lifespan=lifespan)
+web = FastAPI()
 
 
 @web.post("/orders")

@@ -357,3 +357,18 @@ def test_tasks_of_all_applications_are_submitted_here(cluster: InMemoryCluster) 
     sent = cluster.submit(ship, 7).result()
     cluster.run_until_idle()
     assert post.client.handle(sent).result() == "order 7 is on its way"
+
+
+@pytest.mark.parametrize("age", ["0s", "3h"])
+def test_the_session_of_a_dead_node_lapses_after_four_seconds(age: str) -> None:
+    with InMemoryCluster() as cluster:
+        cluster.advance(age)
+        cluster.crash(charge, at="end", node=True)
+        handle = cluster.submit(charge, 4_000)
+        cluster.advance("3999ms")
+        assert cluster.status(handle) == "running"
+        cluster.advance("1ms")
+        assert cluster.status(handle) == "suspect"
+        cluster.advance("1500ms")
+        assert (cluster.status(handle), cluster.runs(handle)) == ("executed", 1)
+    del effects[4_000]

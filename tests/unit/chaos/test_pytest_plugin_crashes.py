@@ -175,6 +175,36 @@ def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -
     ]
 
 
+@pytest.mark.parametrize("how", ["submit", "submit_in"])
+def test_tasks_in_an_outbox_count_once_and_are_not_left_for_the_next_test(home: Path, how: str) -> None:
+    engine = sa.create_engine(f"sqlite:///{home / 'shop.db'}")
+    shop = App("sql", outbox=engine)
+    receipt = shop.task(name="receipt")(lambda: None)
+
+    @shop.task(on_doubt=checks.sql(engine))
+    def charge() -> None:
+        with engine.begin() as connection:
+            receipt.submit() if how == "submit" else receipt.submit_in(connection)
+            connection.exec_driver_sql("INSERT INTO payments VALUES (1)")
+
+    def start_over() -> None:
+        with engine.begin() as connection:
+            for table in sa.inspect(connection).get_table_names():
+                connection.exec_driver_sql(f"DROP TABLE {table}")
+            connection.exec_driver_sql("CREATE TABLE payments (order_id INTEGER)")
+
+    def rows(table: str) -> int:
+        with engine.connect() as connection:
+            return int(connection.exec_driver_sql(f"SELECT count(*) FROM {table}").scalar_one())
+
+    report = CrashPoints(places_max=3)(charge, {}, setup=start_over, effects=lambda: rows("payments"))
+    assert {(each.effect, each.submitted, each.answer) for each in report.findings} == {
+        ("none", 0, False),
+        ("once", 1, True),
+    }
+    assert rows("oncekeeper_outbox") == 0
+
+
 def file_task(write: Callable[[str], None]) -> Submitter[Any, Any]:
     files = App("files")
 

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 from oncekeeper import current_task
 from shop.app import app
 from shop.database import Order, engine
-from shop.tasks.mail import send_receipt
+from shop.tasks.books import book
 
 BANK = os.environ.get("SHOP_BANK", "http://127.0.0.1:8002")
 
@@ -22,9 +22,5 @@ def charge(order_id: int) -> str:
     answer = httpx.post(f"{BANK}/charges", json={"key": current_task().id_text, "cents": cents})
     answer.raise_for_status()
     status: str = answer.json()["status"]
-    with Session(engine) as session:
-        session.get_one(Order, order_id).status = status
-        session.commit()
-    if status == "paid":
-        send_receipt.submit(order_id)  # stored when this handler has returned, and only once
+    book.submit(order_id, status)  # stored when this handler has returned, and only once
     return status
