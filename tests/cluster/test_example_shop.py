@@ -106,7 +106,8 @@ def test_the_shops_own_tests_pass_and_its_migrations_make_all_tables(database: s
 GATE = """
     CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql
       AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
-    CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON bookings INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()"""
+    CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON bookings INITIALLY DEFERRED
+      FOR EACH ROW EXECUTE FUNCTION gate()"""
 WAITING = "SELECT pid FROM pg_locks WHERE NOT granted AND locktype = '{}'"
 
 

@@ -332,14 +332,13 @@ def test_a_program_without_a_cluster_can_submit_a_chain(
 
 
 def test_a_program_without_a_cluster_can_give_every_option(
-    shop: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, oncekeeper_cluster: InMemoryCluster
+    shop: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere: Handle[Any] = Handle(SimpleNamespace(cluster=SimpleNamespace(cluster_id="ours")), 1)  # type: ignore[arg-type]
     tomorrow = datetime.now(UTC) + timedelta(days=1)
     with monkeypatch.context() as patch, sa.create_engine(f"sqlite:///{tmp_path}/shop.db").begin() as work:
         patch.chdir(tmp_path)
         patch.delenv("ONCEKEEPER_CLUSTER", raising=False)
-        patch.setattr(App, "client", oncekeeper_cluster._own_client)
         before_ms = wall_ms()
         shop.options(delay="1h", then="enqueue", key="a", queue="slow", ttr=5).submit_in(work, 1)
         shop.options(due=tomorrow, after=[shop.app.handle("2"), elsewhere], if_fails="run").submit_in(work, 2)
@@ -873,7 +872,9 @@ def test_a_missing_table_is_named_with_its_command_and_a_test_gets_one(
         ran.append(order_id)
 
     without_a_table(place)
-    with pytest.raises(SubmitFailed, match="oncekeeper_outbox is missing: .* `oncekeeper tables MODULE:APP`"):
+    with pytest.raises(
+        SubmitFailed, match=r"oncekeeper_outbox is missing: .* `oncekeeper tables MODULE:APP`"
+    ):
         way(place, lambda transaction: charge.submit_in(transaction, 1), True)
     with InMemoryCluster() as cluster:
         for order_id in (2, 3):

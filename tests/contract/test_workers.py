@@ -261,6 +261,12 @@ async def test_handlers_know_their_task(it: Bench) -> None:
     assert [end.results for end in ends] == [(b'"9"',), (b'"10"',)]
 
 
+@pytest.mark.parametrize("kind", ["cpu", "io", "async"])
+async def test_handlers_know_when_their_task_was_scheduled_and_claimed(it: Bench, kind: str) -> None:
+    (end,) = await it.ends(it.submit(f"bad.{kind}_times", [b"{}"], scheduled_ms=86_400_000, claimed_ms=7), 1)
+    assert end.results == (b'"1970-01-02 00:00:00+00:00 7"',)
+
+
 async def test_threads_run_side_by_side_up_to_their_bound(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", io_threads=8) as it:
         one = body(path=str(tmp_path / "meeting"), others=8)

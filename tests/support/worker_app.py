@@ -391,6 +391,19 @@ async def async_which() -> str:
     return current_task().id_text
 
 
+def _times() -> str:
+    return f"{current_task().scheduled_at} {current_task().claimed_ms}"
+
+
+async def _async_times() -> str:
+    return _times()
+
+
+app.task(kind="cpu", name="cpu_times")(_times)
+app.task(kind="io", name="io_times")(_times)
+app.task(kind="io", name="async_times")(_async_times)
+
+
 @app.task(kind="io", on_doubt="check")
 def checked(answer: str) -> None:
     return None

@@ -71,11 +71,11 @@ class Bench:
         start: int = 1,
         fence: int = 5,
         ttr_ms: int = 0,
-        computes: bool = False,
+        **fields: object,
     ) -> int:
         self.number += 1
         ids = Ids(((start, len(bodies)),))
-        work = Work(self.number, mode, handler, ids, fence, 1, ttr_ms, tuple(bodies), computes=computes)
+        work = Work(self.number, mode, handler, ids, fence, 1, ttr_ms, tuple(bodies), **fields)
         self.pools.submit(work)
         return self.number
 

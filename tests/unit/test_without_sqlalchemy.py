@@ -15,7 +15,9 @@ import sys
 with InMemoryCluster() as cluster:
     print(cluster.submit(App("shop").task(name="f")(lambda: 7)).result(), "sqlalchemy" in sys.modules)
 for use in (
-    lambda: checks.sql("sqlite://"), lambda: App("shop", outbox="sqlite://"), lambda: __import__("oncekeeper.tables")
+    lambda: checks.sql("sqlite://"),
+    lambda: App("shop", outbox="sqlite://"),
+    lambda: __import__("oncekeeper.tables"),
 ):
     try:
         use()

@@ -175,7 +175,7 @@ def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -
     ]
 
 
-@pytest.mark.parametrize("how", ["submit", "submit_in"])
+@pytest.mark.parametrize("how", ["submit", pytest.param("submit_in", marks=pytest.mark.nightly)])
 def test_tasks_in_an_outbox_count_once_and_are_not_left_for_the_next_test(home: Path, how: str) -> None:
     engine = sa.create_engine(f"sqlite:///{home / 'shop.db'}")
     shop = App("sql", outbox=engine)
