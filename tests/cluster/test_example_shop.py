@@ -218,6 +218,7 @@ def is_running(pid: int) -> bool:
     ("page", "blocks"),
     [
         ("start/fastapi.md", slice(None)),
+        ("guides/checks.md", slice(2, 3)),
         ("guides/transactions.md", slice(1, 2)),
         ("guides/testing.md", slice(4, None)),
     ],

@@ -30,7 +30,7 @@ TESTED_BY: dict[str, dict[str, int]] = {
         "unit/oncekeeper/test_coming_from_celery.py": 1,
     },
     "start/tutorial.md": {COMMANDS: 15},
-    "guides/checks.md": {GUIDES: 4},
+    "guides/checks.md": {GUIDES: 4, SHOP: 1},
     "guides/delays.md": {GUIDES: 2, COMMANDS: 1},
     "guides/flow.md": {GUIDES: 1, COMMANDS: 1},
     "guides/handlers.md": {GUIDES: 3},

@@ -161,7 +161,7 @@ def test_delayed_tasks_run_in_the_order_of_their_times(run: Run, cluster: InMemo
 
 # --- checks and transactions ------------------------------------------------------------------------------------
 
-OWN_CHECK, SQL_CHECK, HTTP_CHECK, FENCE = examples("guides/checks.md", "python")
+OWN_CHECK, SQL_CHECK, _, HTTP_CHECK, FENCE = examples("guides/checks.md", "python")
 
 
 def test_a_check_looks_for_the_file(run: Run, oncekeeper_crash_points: Any) -> None:
