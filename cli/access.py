@@ -25,7 +25,7 @@ from oncekeeper.connection.discovery import (
     role_token,
 )
 from oncekeeper.message.envelope import NAME
-from oncekeeper.text.lists import items_in
+from oncekeeper.text.lists import items_with_gaps
 
 access_app = Typer(no_args_is_help=True)
 NameArgument = Annotated[str, Argument(help="A person or program, such as ann, or ci.")]
@@ -40,7 +40,7 @@ def _queues(role: str, given: str | None) -> list[str]:
         return []
     if role != WORKER:
         raise BadUsage(f"--queues is only for the role {WORKER}, not for {role}")
-    names = items_in(given) or [""]
+    names = items_with_gaps(given)
     for name in names:
         if not NAME.fullmatch(name):
             raise BadUsage(f"--queues has the name {name!r}, but each must match {NAME.pattern}")

@@ -15,7 +15,7 @@ from oncekeeper.node.operations.demand import BacklogAnswer, count_demand
 from oncekeeper.node.operations.metrics import gather
 from oncekeeper.node.telemetry.metrics import as_json, prometheus_text
 from oncekeeper.text.cutting import quoted
-from oncekeeper.text.lists import items_in
+from oncekeeper.text.lists import items_with_gaps
 
 
 async def get_metrics(node: NodeApi) -> str:
@@ -44,7 +44,7 @@ async def get_backlog(node: NodeApi, query: BacklogQuery) -> BacklogAnswer:
     Any node counts for the whole cluster, also while no worker runs. Tasks that wait for a limit count, and so do
     those of `kind="pulled"`; rows of an outbox do not. 503: the number cannot be known now.
     """
-    names = (items_in(query.queues) or [""]) if query.queues else []
+    names = items_with_gaps(query.queues) if query.queues else []
     for name in names:
         if not NAME.fullmatch(name):
             raise ApiError(400, f"queues: the name {quoted(name)} must match {NAME.pattern}", "queues")

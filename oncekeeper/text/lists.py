@@ -14,6 +14,12 @@ def items_in(text: str) -> list[str]:
     return [item for item in _BETWEEN.split(text) if item]
 
 
+def items_with_gaps(text: str) -> list[str]:
+    """Like ``items_in``, but returns "" for each missing item, so that the caller can refuse it. ``mail,`` may come
+    from ``mail,$OTHER`` with a variable that is not set."""
+    return [item for part in re.split("[,;]", text) for item in items_in(part) or [""]]
+
+
 def numbers_in(text: str) -> list[str]:
     """Like ``items_in``, for items that may be numbers, such as ids. Raises ValueError for ``1,115``."""
     if found := _WITH_THOUSANDS.search(text):

@@ -126,7 +126,7 @@ async def test_without_a_majority_or_without_the_log_there_is_no_number(
     ]
 
 
-@pytest.mark.parametrize("queues", ["mail,", "mail;video", ","])
+@pytest.mark.parametrize("queues", ["mail,", "mail|video", ","])
 async def test_a_text_that_names_no_queues_is_refused(call: Caller, queues: str) -> None:
     answer = await call.get("/v1/backlog", params={"queues": queues})
     assert (answer.status, answer.body["field"]) == (400, "queues")

@@ -19,7 +19,7 @@ import re
 from dataclasses import dataclass
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.text.lists import items_in
+from oncekeeper.text.lists import items_with_gaps
 
 SCHEME = "kafka"
 PREFIX_DEFAULT = "oncekeeper"
@@ -63,7 +63,7 @@ def parse_url(url: str) -> KafkaAddress:
         if mark in rest:
             raise LogUnusable(f"log={url!r}: {mark!r} has no meaning here: it must be {_WAYS}")
     return KafkaAddress(
-        ",".join(_server(part, url) for part in items_in(servers) or [""]), check_prefix(prefix)
+        ",".join(_server(part, url) for part in items_with_gaps(servers)), check_prefix(prefix)
     )
 
 
