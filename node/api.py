@@ -278,6 +278,10 @@ class NodeApi(LedgerAndLog, Protocol):
         """The tasks that other programs fetch."""
         ...
 
+    def has_tasks_to_pull(self, handlers: Collection[str]) -> bool:
+        """Whether this node has tasks of these handlers that no program has, and that it claims or may claim."""
+        ...
+
     @property
     def gateway(self) -> WorkerGateway: ...
 

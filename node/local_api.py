@@ -120,6 +120,14 @@ class LocalNodeApi:
     def pulled(self) -> PulledTasks:
         return self._node.pools.pulled
 
+    def has_tasks_to_pull(self, handlers: Collection[str]) -> bool:
+        lanes, running, paused = (
+            self._node.coordinator.lanes,
+            self.pulled.running(),
+            self.ledger.paused_queues(),
+        )
+        return any(lanes.open_tasks(handler, paused) > running[handler] for handler in handlers)
+
     @property
     def deploys(self) -> Deploys | None:
         return self._node.deployer

@@ -195,7 +195,9 @@ class Dispatcher:
         # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
         is_ours = closing.session == self._state.session and not self._state.draining
         is_ours = is_ours and self._partitions.is_ours(closing.piece)
-        if info is not None and is_ours and not is_too_late and not self._stops.holds(closing.piece):
+        # A pulled task comes back because no program asks for it.
+        has_worker = info is not None and info.kind != "pulled"
+        if info and has_worker and is_ours and not is_too_late and not self._stops.holds(closing.piece):
             # The claim is still valid, so another worker gets the tasks under the same fence.
             self._dispatch(
                 closing.piece,

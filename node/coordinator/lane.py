@@ -30,6 +30,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.worker.messages import (
     HandlerInfo,
     RecentMean,
+    pulled_lane,
 )
 
 RATE_MS = 50.0  # time constant of the exponentially weighted rate
@@ -98,6 +99,8 @@ class Lane:
 
     def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
         """How many tasks of a handler may be claimed now. ``reserved``: slots that long tasks must not take."""
+        if self.name == pulled_lane(name):  # its slots are what programs have or ask for, and may be 0
+            return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
         long = total = 0
         short = 0.0
         horizon_us = 1_000 * self._settings.horizon_ms

@@ -18,7 +18,7 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
@@ -108,7 +108,9 @@ class Lanes:
         waiting = self.take_out(lambda piece: True)
         for name, info in handlers.items():
             if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
-                self._lanes[info.lane] = self._lane(info.lane, 0)
+                # Only the cluster in memory has slots for that kind. It runs such tasks itself, without a program.
+                of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
+                self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
             if (former := self._ever.get(name)) is not None and former.lane != info.lane:
                 self._lane_of(name).give(name, self._lanes[info.lane])
                 self._computing.discard(name)
@@ -159,6 +161,11 @@ class Lanes:
         """Whether the handler's tasks are known to be long, or wait for programs to pull them."""
         info = self.handlers.get(handler)
         return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
+
+    def open_tasks(self, handler: str, paused: Container[str]) -> int:
+        """Returns how many tasks are claimed or may be, in the lane that a pulled handler has to itself."""
+        lane = self._lane_of(handler)
+        return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
 
     def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
         priority = piece.batch.priority

@@ -3,6 +3,7 @@ to use it."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 from uuid import UUID
 
@@ -57,8 +58,9 @@ class PullAnswer(msgspec.Struct):
 async def post_pull(node: NodeApi, request: web.Request, body: PullBody) -> PullAnswer:
     """Fetch tasks to run
 
-    Waits for the first one up to `wait_ms`. Each node gives only the tasks that it has claimed, so ask all nodes.
-    Answer for each task within its `ttr_ms`, or it is in doubt.
+    Waits for the first one up to `wait_ms`, and up to two seconds if the node has tasks that it must claim first.
+    Each node gives only the tasks of its own partitions, so ask all nodes. Answer for each task within its
+    `ttr_ms`, or it is in doubt.
     """
     if not node.takes_work:
         raise Unavailable("this node runs no tasks now")
@@ -70,8 +72,9 @@ async def post_pull(node: NodeApi, request: web.Request, body: PullBody) -> Pull
     def is_gone() -> bool:
         return request.transport is None or request.transport.is_closing()
 
+    is_coming = partial(node.has_tasks_to_pull, body.handlers)
     tasks = await node.pulled.fetch(
-        body.handlers, body.tasks_max, body.wait_ms / 1000, str(body.request), is_gone
+        body.handlers, body.tasks_max, body.wait_ms / 1000, str(body.request), is_gone, is_coming
     )
     return PullAnswer([_row(task) for task in tasks])
 

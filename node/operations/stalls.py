@@ -232,7 +232,7 @@ class StallWatch:
         piece = next((each for each in pieces if (each.partition, each.offset) == known), pieces[0])
         batch, cause = piece.batch, _CAUSES.get(state, "step")
         info = self._coordinator.lanes.info(piece)
-        if cause == "worker" and info is not None and info.kind == "pulled":
+        if cause in ("start", "worker") and info is not None and info.kind == "pulled":
             cause = "program"
         tasks, first = sum(each.count for each in pieces), id_text(next(iter(piece.ids)))
         detail = f"It {state.value}." if cause == "step" else ""

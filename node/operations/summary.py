@@ -130,7 +130,7 @@ def _running(facts: Facts) -> Iterator[str]:
     elif stuck := _stuck(facts):
         yield stuck
     elif facts.is_pulled:
-        yield "Another program runs it, as soon as that program asks the node for a task."
+        yield "A program has pulled it."
     else:
         yield _failure(facts)
 
@@ -234,6 +234,8 @@ def _waiting(facts: Facts) -> Iterator[str]:
         usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"
     elif facts.limits:  # a limit is free for a moment whenever a task ends
         usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
+    elif facts.is_pulled:
+        usual = "It starts when a program asks for it, and the tasks before it in the queue have started."
     else:
         usual = "It starts when a worker is free, and the tasks before it in the queue have started."
     yield queue or (facts.value and facts.value.waits) or facts.limit or _stuck(facts) or usual

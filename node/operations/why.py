@@ -301,8 +301,6 @@ def _now(facts: Facts) -> Iterable[str]:
             yield f"It is running now, or about to: {where} holds it with fence {now.fence}, attempt {now.attempt}."
             if facts.is_out_of_reach:
                 yield OUT_OF_REACH
-            if facts.is_pulled:
-                yield "It starts only when a program asks that node for it."
         case "suspect":
             yield from _suspect(facts)
         case "dead":
@@ -330,6 +328,8 @@ def _now(facts: Facts) -> Iterable[str]:
         case "waiting":
             freed = _FREED.get(now.why, "")
             ready = "It waits for a node to claim it."
+            if facts.is_pulled:
+                ready = "It starts only when a program asks its node for it."
             if not (paused or facts.now or facts.unreachable) and any(
                 not place.passed for place in facts.places
             ):

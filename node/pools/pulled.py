@@ -1,10 +1,13 @@
 """Tasks that programs elsewhere fetch over HTTP, run, and answer for. docs/guides/other-languages.md describes this
 for their authors.
 
-A task that waits here has never started. When a program asks for tasks, the node first marks them as started in
-the work journal, and then sends them. From then on each has its time to run. If no answer comes within it, the task
-is in doubt, because this node cannot stop that program. If the node gives the task up before that time is over, it
-tells the ledger how much time is left, so that no other program gets the task meanwhile.
+The node claims tasks only for requests that are open, and gives back those that are left when the last request
+ends. A program may go away at any time, and a claimed task can neither expire nor be cancelled or paused.
+
+A task that waits here has never started. The node first marks tasks as started in the work journal, and then sends
+them. From then on each has its time to run. If no answer comes within it, the task is in doubt, because this node
+cannot stop that program. If the node gives the task up before that time is over, it tells the ledger how much time
+is left, so that no other program gets the task meanwhile.
 
 The answer with the tasks may be lost on its way. So each request has a name, which the program chooses: if it asks
 again under the same name, it gets the same tasks.
@@ -43,7 +46,8 @@ from oncekeeper.worker.work_journal import State
 PULLED = "pulled"
 FETCH_BYTES_MAX = 4 << 20  # of the arguments in one answer; one task always fits
 LOOK_S = 0.1  # how often to look for tasks whose time to run is over
-ROOM_KEPT_S = 5.0  # programs that ask again within this time find tasks that were claimed for them
+CLAIM_S = 2.0  # how long even a request that does not want to wait waits for the claim of its tasks
+CLAIM_LOOK_S = 0.02
 
 _STATES = {Ended.DONE: State.FINISHED, Ended.RAISED: State.FAILED, Ended.INVALID: State.REFUSED}
 
@@ -106,14 +110,11 @@ class PulledTasks:
     _handed: dict[int, Handed] = field(factory=dict, init=False)
     """By Work number, while a program has some of its tasks, or some still wait."""
     _out: dict[tuple[int, TaskId], PulledTask] = field(factory=dict, init=False)
-    # Tasks by handler: how many the waiting requests want, how many may be claimed, and the recent peak of the
-    # need.
+    # Tasks by handler: how many the open requests want, and how many may be claimed.
     _wanted: Counter[str] = field(factory=Counter, init=False)
     _room: Counter[str] = field(factory=Counter, init=False)
-    _peak: Counter[str] = field(factory=Counter, init=False)
     _news: asyncio.Event = field(factory=asyncio.Event, init=False)
     _looking: asyncio.TimerHandle | None = field(default=None, init=False)
-    _easing: asyncio.TimerHandle | None = field(default=None, init=False)
     _stopping = False
 
     @property
@@ -127,6 +128,7 @@ class PulledTasks:
     def put(self, work: Work, info: HandlerInfo) -> None:
         tasks = self._waiting.setdefault(work.handler, deque())
         tasks.extend(PulledTask(work, info, at, task_id) for at, task_id in enumerate(work.ids))
+        self._release_unwanted(work.handler)
         self.wake()
 
     def wake(self) -> None:
@@ -143,30 +145,38 @@ class PulledTasks:
         wait_s: float,
         request: str,
         is_gone: Callable[[], bool],
+        is_coming: Callable[[], bool],
     ) -> list[PulledTask]:
         """Returns tasks of these handlers, and waits for the first one up to ``wait_s``.
 
         ``is_gone``: whether the program has closed its connection, so that it would not get them.
+        ``is_coming``: whether the node has tasks for it that are not claimed yet.
         """
-        deadline_s = time.monotonic() + wait_s
+        began_s = time.monotonic()
         wanted = dict.fromkeys(handlers, tasks_max)
         self._wanted.update(wanted)
-        self._note_need(wanted)
         try:
             while True:
                 if found := [task for task in self._out.values() if task.request == request]:
                     return found
-                left_s = deadline_s - time.monotonic()
                 if self._stopping or is_gone():
                     return []
                 if found := self._take(handlers, tasks_max, request):
                     return found
-                if left_s <= 0:
+                news, waited_s = self._news, time.monotonic() - began_s
+                self._tell_room(wanted)
+                if waited_s < wait_s:
+                    # Also wake up each second without news: the program may be gone.
+                    await _wait(news, min(wait_s - waited_s, 1.0))
+                elif waited_s < CLAIM_S and is_coming():
+                    await _wait(news, CLAIM_LOOK_S)
+                else:
                     return []
-                # Also wake up each second without news: the program may be gone.
-                await _wait(self._news, min(left_s, 1.0))
         finally:
             self._wanted.subtract(wanted)
+            self._tell_room(wanted)
+            for handler in wanted:
+                self._release_unwanted(handler)
 
     def answer(self, answers: Sequence[PulledEnd]) -> list[PulledEnd]:
         """Records how tasks ended. Returns the answers for tasks that no program has any more."""
@@ -241,6 +251,8 @@ class PulledTasks:
     def _report(self, ends: list[tuple[PulledTask, Part]]) -> None:
         """Reports the tasks of each Work together, because a program answers for many at once."""
         now_ns, now_ms = _now_ns(), time.time_ns() // 1_000_000
+        # Before the reports, or the node would claim other tasks in the place of these.
+        self._tell_room({task.work.handler for task, _ in ends})
         ends.sort(key=lambda end: (end[0].work.number, end[0].at))
         for number, some in groupby(ends, key=lambda end: end[0].work.number):
             tasks, parts = zip(*some, strict=True)
@@ -308,38 +320,30 @@ class PulledTasks:
         while self._out and time.monotonic() < deadline_s:
             await asyncio.sleep(0.01)
         self.lose_all(why)
-        for timer in (self._looking, self._easing):
-            if timer is not None:
-                timer.cancel()
+        if self._looking is not None:
+            self._looking.cancel()
 
     # --- how many are claimed for them ---------------------------------------------------------------------------
 
-    def _need(self) -> Counter[str]:
-        return self._wanted + Counter(task.work.handler for task in self._out.values())
+    def running(self) -> Counter[str]:
+        """Returns how many claimed tasks of each handler programs have now. A check has no claim."""
+        return Counter(task.work.handler for task in self._out.values() if task.work.mode is Mode.RUN)
 
-    def _note_need(self, handlers: Iterable[str]) -> None:
-        need = self._need()
-        self._peak |= need
+    def _tell_room(self, handlers: Iterable[str]) -> None:
+        """Lets the node hold claims for the tasks that programs have, and for those that open requests want."""
+        running = self.running()
         for handler in handlers:
-            if need[handler] > self._room[handler]:
-                self._set_room(handler, need[handler])
-        if self._easing is None:
-            self._easing = asyncio.get_running_loop().call_later(ROOM_KEPT_S, self._ease)
+            if (room := running[handler] + self._wanted[handler]) != self._room[handler]:
+                self._room[handler] = room
+                self._on_event(RoomChanged(room, pulled_lane(handler)))
 
-    def _ease(self) -> None:
-        """Claims fewer tasks if programs have asked for fewer of late."""
-        self._easing = None
-        for handler, room in list(self._room.items()):
-            if self._peak[handler] < room:
-                self._set_room(handler, self._peak[handler])
-        self._peak = self._need()
-        if +self._room:
-            self._easing = asyncio.get_running_loop().call_later(ROOM_KEPT_S, self._ease)
-
-    def _set_room(self, handler: str, room: int) -> None:
-        self._room[handler] = room
-        # These tasks count as long, and a tenth of the slots is kept for short ones (node/coordinator/lane.py).
-        self._on_event(RoomChanged(room + room // 9 + 1, pulled_lane(handler)))
+    def _release_unwanted(self, handler: str) -> None:
+        """Gives the claimed tasks back if no request is open. Checks stay, because they hold no claim."""
+        waiting = self._waiting.get(handler, ())
+        firsts = {task.work.number: task for task in reversed(waiting) if task.work.mode is Mode.RUN}
+        for _, task in sorted(firsts.items()) if not self._wanted[handler] else ():
+            self._waiting[handler].remove(task)
+            self._give_back(task, "no program asks for it")
 
 
 def _united(parts: Iterable[Part]) -> Iterator[Part]:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
@@ -41,6 +42,10 @@ def note(text: str) -> None:
 
 @app.task(kind="pulled", on_doubt="rerun")
 def fetched() -> None: ...
+
+
+@app.task(kind="pulled", on_doubt="rerun", expires="1ms")
+def perishable() -> None: ...
 """
 
 
@@ -174,8 +179,38 @@ def test_tasks_that_no_program_fetches_are_shown_and_explained(shop: Shop) -> No
     task = shop.tasks.fetched.submit()
     shop.needs("program")
     assert CAUSES["program"].title in str(oncekeeper(shop.folder, "why", task.id))
-    task.cancel(running=True)
+    task.cancel()
     shop.ends_with()
+
+
+def test_a_task_is_not_claimed_for_a_program_that_has_gone(shop: Shop) -> None:
+    client = shop.tasks.app.client
+
+    def pull() -> list[dict[str, Any]]:
+        handlers = ["stuckshop.fetched", "stuckshop.perishable"]
+        asked = {"handlers": handlers, "request": str(uuid4()), "tasks_max": 10, "wait_ms": 0}
+        return list(client.request("POST", "/v1/pull", json=asked)["tasks"])
+
+    assert pull() == []
+    cancelled, paused, expired = (
+        shop.tasks.fetched.submit(),
+        shop.tasks.fetched.submit(),
+        shop.tasks.perishable.submit(),
+    )
+    shop.needs("program")  # the node has read them, and had the time to claim them
+    assert [client.task(each.task_id)["state"] for each in (cancelled, paused, expired)] == ["waiting"] * 3
+    cancelled.cancel()
+    client.request("POST", "/v1/queues/default/pause")
+    assert pull() == []
+    client.request("POST", "/v1/queues/default/resume")
+    (task,) = eventually("a program that does not wait gets a task", pull)
+    answer = {"task": task["task"], "fence": task["fence"], "ended": "done"}
+    client.request("POST", "/v1/pull/answers", json={"answers": [answer]})
+    eventually(
+        "the other one expires", lambda: not pull() and client.task(expired.task_id)["state"] == "cancelled"
+    )
+    shop.ends_with()
+    assert [client.task(each.task_id)["state"] for each in (cancelled, paused)] == ["cancelled", "executed"]
 
 
 @pytest.mark.nightly

@@ -15,6 +15,7 @@ import msgspec
 import playwright
 import pytest
 
+from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.connection.discovery import role_token
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
@@ -49,11 +50,24 @@ async def pull(call: Caller, request: str, **more: Any) -> list[dict[str, Any]]:
     return tasks
 
 
+async def asking(
+    node: FakeNode, call: Caller, request: str, **more: Any
+) -> asyncio.Task[list[dict[str, Any]]]:
+    """Returns when the node has the request, so that it wants tasks."""
+    waiting = asyncio.create_task(pull(call, request, **more))
+    await is_asked(node)
+    return waiting
+
+
+async def is_asked(node: FakeNode) -> None:
+    await eventually_async("a request is open", lambda: node.pulled._wanted[SEND])
+
+
 async def test_a_task_goes_to_one_program_and_ends_as_it_says(
     node: FakeNode, call: Caller, tmp_path: Path
 ) -> None:
     async with pulling(node, tmp_path) as it:
-        waiting = asyncio.create_task(pull(call, "the first", tasks_max=5))
+        waiting = await asking(node, call, "the first", tasks_max=5)
         number = it.submit(SEND, [body(to=name) for name in "abcde"])
         tasks = await waiting
         assert 0 < tasks[0].pop("ttr_ms") <= 10_000
@@ -99,10 +113,18 @@ async def test_one_answer_has_not_more_than_some_megabytes(
 ) -> None:
     async with pulling(node, tmp_path) as it:
         large = body(to="a" * 250_000)
-        for first in range(1, 21, 5):
-            it.submit(SEND, [large] * 5, start=first)
-        assert len(await pull(call, "the first", tasks_max=100)) == 16
-        assert len(await pull(call, "the second", tasks_max=100)) == 4
+        waiting = await asking(node, call, "the first", tasks_max=100)
+        numbers = [it.submit(SEND, [large] * 5, start=first) for first in range(1, 21, 5)]
+        assert len(await waiting) == 16
+        assert [part.ended for part in await it.ends(numbers[-1], 4)] == [Ended.NOT_STARTED] * 4
+
+
+async def test_tasks_that_were_claimed_for_a_request_that_has_ended_are_given_back(
+    node: FakeNode, call: Caller, tmp_path: Path
+) -> None:
+    async with pulling(node, tmp_path) as it:
+        assert await pull(call, "the first", wait_ms=0) == []
+        assert await it.states(SEND, body(to="ann")) == [Ended.NOT_STARTED]
 
 
 async def test_a_late_answer_decides_about_a_task_in_doubt(
@@ -177,8 +199,9 @@ async def test_after_the_death_of_a_node_only_tasks_that_were_fetched_are_in_dou
     node: FakeNode, call: Caller, tmp_path: Path
 ) -> None:
     async with pulling(node, tmp_path) as it:
+        waiting = await asking(node, call, "the first", tasks_max=2)
         it.submit(SEND, [body(to=name) for name in "abc"])
-        assert len(await pull(call, "the first", tasks_max=2)) == 2
+        assert len(await waiting) == 2
         await call.post("/v1/pull/answers", {"answers": [{"task": "1", "fence": 5, "ended": "done"}]})
         it.pools.kill_all()
         assert await pull(call, "the second", wait_ms=0) == []
@@ -211,6 +234,7 @@ async def test_the_example_in_javascript_writes_each_letter_once(
             [NODE_JS, EXAMPLE / "pull.js", tmp_path / "letters"], env=os.environ | access
         )
         try:
+            await is_asked(node)
             parts = await it.run(SEND, body(to="ann"), body(to=""), body(to="bob"))
             assert [part.ended for part in parts] == [Ended.DONE, Ended.INVALID, Ended.DONE]
             assert parts[0].results == (b'"sent to ann"',)

@@ -143,6 +143,9 @@ class FakeNode:
             {"io": 16}, {"default": (3, 1)}, dict.fromkeys(self.handlers, HandlerTimes("", "new"))
         )
 
+    def has_tasks_to_pull(self, handlers: Collection[str]) -> bool:
+        return False
+
     async def look_at_outbox(self, timeout_s: float) -> OutboxLook | None:
         return self.outbox
 

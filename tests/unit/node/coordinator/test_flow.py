@@ -107,7 +107,7 @@ def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handl
     for each in lanes.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0):
         lanes.claimed(each)
         taken[each.batch.handler] += each.count
-    assert taken[letters.name] >= 3
+    assert taken == {letters.name: 4}
 
 
 def waiting(*pieces: TaskSlice) -> FairQueues:

@@ -287,8 +287,8 @@ def test_a_claimed_task_is_not_said_to_wait_for_a_claim() -> None:
 
 
 def test_a_pulled_task_is_said_to_need_a_program() -> None:
-    told = story(facts("running", TaskState("claimed", 311, 5, "n2", 4, 1), is_pulled=True))
-    assert told[-1] == "It starts only when a program asks that node for it."
+    told = story(facts("waiting", TaskState("new", attempt=1), is_pulled=True))
+    assert told[-1] == "It starts only when a program asks its node for it."
 
 
 def test_attempts_whose_records_were_lost_with_their_node_are_told() -> None:
