@@ -88,19 +88,20 @@ class Elections(Replication):
             grace = self.clock() + 0.5 * self.timings.election_ms_min / 1000
             self.election_deadline = max(self.election_deadline, grace)
 
-    def _stand_if_due(self) -> None:
+    def _may_stand(self) -> bool:
+        """Asks for pre-votes if that is due. Returns whether this replica becomes a candidate in this step."""
         if not self.votes:
-            self.election_deadline = self._fresh_deadline()
-            return
+            self.election_deadline = self._fresh_deadline()  # so it is not due at once when it gets a vote
+            return False
         if not self._SyncObj__connectedToAnyone():
-            return
+            return False
         if not self._prevoted and self.election_deadline < self.clock():
             self._ask_for_prevotes()
-        if self._prevoted:
-            # With this deadline, PySyncObj starts the election in its next tick.
-            self._prevoted = False
-            self.log.newborn = False
-            self.election_deadline = float("-inf")
+        if not self._prevoted:
+            return False
+        self._prevoted = False
+        self.log.newborn = False
+        return True
 
     def _ask_for_prevotes(self) -> None:
         self.election_deadline = self._fresh_deadline()

@@ -148,8 +148,7 @@ class Engine(Elections):
             if not led:
                 self._answer_leader()
                 self._ask_for_proof()
-                self._stand_if_due()
-            SyncObj._onTick(self, 0.0)
+            self.tick(stands=not led and self._may_stand())
             if self.is_leader:
                 self._replicate()
                 self._ask_successor()

@@ -37,7 +37,16 @@ from typing import Final
 from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import EngineBase, PeerNode, Ports
-from oncekeeper.raft.members import GET_VOTE, Members, MembersChange, decode_change, encode_change, why_not
+from oncekeeper.raft.members import (
+    GET_VOTE,
+    LEAVE,
+    OBSERVE,
+    Members,
+    MembersChange,
+    decode_change,
+    encode_change,
+    why_not,
+)
 from oncekeeper.raft.messages import NO_OP, TOKEN_END, Malformed, token
 
 log = logging.getLogger(__name__)
@@ -78,10 +87,12 @@ class Memberships(EngineBase):
     def is_pair(self) -> bool:
         """Whether the cluster surely has two voters only, as far as this replica can know.
 
-        Any list since the last entry that we know to be committed may be the one in force. And a node that is
-        being added may have got its vote since our list was made."""
+        Any list since the last entry that we know to be committed may be the one in force. A node that is being
+        added may have got its vote since our list was made. And a voter that wishes to give up its vote may have
+        lost it since: then the other voter has changed the members alone, in any way."""
         return all(
             sum(member.votes or member.wish == GET_VOTE for member in members.all) == 2
+            and not any(member.votes and member.wish in (LEAVE, OBSERVE) for member in members.all)
             for members in self.lists_from(self.commit_index)
         )
 

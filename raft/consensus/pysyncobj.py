@@ -68,7 +68,6 @@ FIELDS: Final = (
     "_SyncObj__raftCurrentTerm",
     "_SyncObj__votedForNodeId",
     "_SyncObj__raftLeader",
-    "_SyncObj__raftElectionDeadline",
     "_SyncObj__raftCommitIndex",
     "_SyncObj__raftLastApplied",
     "_SyncObj__raftNextIndex",
@@ -201,6 +200,9 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
         own, and an observer may have to vote (raft/consensus/membership.py)."""
         check_library()
         self.clock = clock
+        self.election_deadline = float("inf")
+        """When this replica asks for pre-votes, unless it hears from a leader before."""
+        self._stands = False
         # Without appendEntriesUseBatch the library would open a pipe to wake its poller.
         settings = SyncObjConf(
             autoTick=False,
@@ -223,6 +225,29 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     def is_pair(self) -> bool:
         """Whether the cluster surely has two voters only."""
         raise NotImplementedError
+
+    # --- when an election begins ---------------------------------------------------------------------------------
+    # The library's tick begins an election when its deadline has passed. It syncs the journal before it looks, so
+    # any real time in that field may pass unnoticed. Then it would skip the pre-vote, also on a replica that must
+    # not be a candidate. So the library never sees a time there: it sees "never", or "now" if we have decided so.
+
+    def tick(self, stands: bool) -> None:
+        """Runs the library's tick. It makes this replica a candidate if ``stands`` is true, and never otherwise."""
+        self._stands = stands
+        try:
+            SyncObj._onTick(self, 0.0)
+        finally:
+            self._stands = False
+
+    @property
+    def _SyncObj__raftElectionDeadline(self) -> float:
+        return float("-inf") if self._stands else float("inf")
+
+    @_SyncObj__raftElectionDeadline.setter
+    def _SyncObj__raftElectionDeadline(self, at: float) -> None:
+        self.election_deadline = (
+            at  # the library restarts the timer when it gives a vote, or begins an election
+        )
 
     # --- the library's private fields, by plain names -----------------------------------------------------------
     # The library's constructor reads every attribute of this object, so these properties must not raise then.
@@ -247,14 +272,6 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     @leader.setter
     def leader(self, node: Node | None) -> None:
         self._SyncObj__raftLeader = node
-
-    @property
-    def election_deadline(self) -> float:
-        return float(self._SyncObj__raftElectionDeadline)
-
-    @election_deadline.setter
-    def election_deadline(self, at: float) -> None:
-        self._SyncObj__raftElectionDeadline = at
 
     @property
     def commit_index(self) -> int:

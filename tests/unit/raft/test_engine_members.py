@@ -10,7 +10,7 @@ from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.raft.consensus.base import EngineCorrupt, Limits
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.membership import Memberships
-from oncekeeper.raft.members import GET_VOTE, Member, Members, MembersChange, encode_change
+from oncekeeper.raft.members import GET_VOTE, OBSERVE, Member, Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS, AppendEntries, Message, PreVoteRequest, ProposeRefused, Vote
 from tests.support.member_storm import TwoTruths, Witness, storm, storm_with_lost_journals
 from tests.support.raft_net import MemoryJournal, Net
@@ -279,6 +279,30 @@ def test_two_voters_go_on_after_one_lost_its_journal_however_many_observers_ther
     assert net["n1"].machine.counts == {b"kept": 1}
 
 
+def test_a_voter_that_may_have_lost_its_vote_does_not_believe_in_a_pair():
+    net = Net(voters=2)
+    led_by(net, "n1")
+    assert change(net, "n1", net["n1"].engine.members[1].with_member(Member("n2", wish=OBSERVE))) is True
+    net.run(1)
+    net.crash("n2")
+    assert change(net, "n1", net["n1"].engine.members[1].with_member(Member("n2", votes=False))) is True
+    for name in ("n3", "n4"):
+        join(net, "n1", name)
+        assert promote(net, "n1", name) is True
+    net.propose("n1", b"acknowledged")
+    for name in ("n1", "n3", "n4"):
+        net.crash(name)
+    net["n1"].journal = MemoryJournal()
+    net["n1"].journal.rejoining = True
+    for name in ("n1", "n2"):
+        net.restart(name)
+    net.run(5)
+    assert (voting(net, "n2"), net.leaders()) == (("n1", "n2"), [])
+    for name in ("n3", "n4"):
+        net.restart(name)
+    net.run(10, lambda: net["n1"].machine.counts == {b"acknowledged": 1})
+
+
 def test_a_deposed_leader_that_wants_to_remove_a_voter_finds_no_majority_in_one_that_lost_its_journal():
     net = Net()
     led_by(net, "n1")
@@ -403,7 +427,7 @@ def test_the_storm_sees_a_voter_that_lost_its_journal_and_votes_nevertheless():
 )
 def test_the_storm_sees_a_planted_bug(owner: type, name: str, old: str, new: str):
     with edit(owner, name, old, new)():
-        for seed in (1, *range(74, 474)):  # 1 and 74 show the bugs at present
+        for seed in (1, 104, 332, *range(400)):  # the first three show the bugs at present
             try:
                 storm(seed)
             except (TwoTruths, EngineCorrupt, AssertionError):

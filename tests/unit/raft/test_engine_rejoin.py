@@ -172,3 +172,52 @@ def test_of_two_voters_a_newborn_one_does_not_lead_the_one_that_lost_its_journal
     net.restart(replaced)
     net.run(5)
     assert not net.leaders()
+
+
+def stall_once(net: Net, name: str) -> None:
+    """The sync that the library's tick makes each second takes longer than any election timeout."""
+    journal = net[name].journal
+
+    def sync() -> None:
+        del journal.onOneSecondTimer
+        net.clock.now += 2 * net.timings.election_ms_max / 1000
+
+    journal.onOneSecondTimer = sync
+
+
+@pytest.mark.parametrize("name", ["n1", "o1"], ids=["a voter without a pre-vote", "an observer"])
+def test_a_slow_sync_makes_no_candidate_of(name: str):
+    net = Net(observers=1)
+    net.elect()
+    net.alter = lambda source, target, message: []
+    term = net[name].engine.term
+    net.run(3)
+    stall_once(net, name)
+    net.clock.now += 1
+    net[name].step()
+    assert "onOneSecondTimer" not in vars(net[name].journal), "the sync was made"
+    assert net[name].engine.term == term
+
+
+def test_a_slow_sync_makes_no_leader_of_a_voter_that_has_not_got_its_journal_back():
+    net = Net()
+    leader = net.elect()
+    loser, behind = (name for name in net.voters if name != leader)
+    net.isolate(behind)
+    net.propose(leader, b"acknowledged")
+    net.crash(leader)
+    lose_journal(net, loser)
+    journal = net[loser].journal
+    journal.entries, journal.term = (
+        list(net[behind].journal.entries),
+        net[behind].journal.term,
+    )  # copied so far
+    net.restart(loser)
+    net.run(2)
+    stall_once(net, loser)
+    net.clock.now += 1
+    net[loser].step()
+    net.run(5)
+    assert net.leaders() == []
+    net.restart(leader)
+    net.run(10, lambda: all(node.machine.counts == {b"acknowledged": 1} for node in net.nodes.values()))
