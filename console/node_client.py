@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from oncekeeper.connection.api_client import was_not_carried_out
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.http_session import HttpSession, RequestFailed
 
@@ -47,7 +48,7 @@ class NodeClient:
                 if answer.status not in (503, 504):
                     return answer
                 # 503: this node has no quorum, or is stopping. 504: it does not know what came of the request.
-                is_unknown |= answer.status == 504
+                is_unknown |= not was_not_carried_out(status, _fields_of(answer))
                 said = error_of(answer) or said
             self._addresses.remove(address)
             self._addresses.append(address)
@@ -58,8 +59,12 @@ class NodeClient:
         await self._session.close()
 
 
-def error_of(answer: Answer) -> str:
+def _fields_of(answer: Answer) -> dict[str, object]:
     try:
-        return str(msgspec.json.decode(answer.body, type=dict[str, object]).get("error") or "")
+        return msgspec.json.decode(answer.body, type=dict[str, object])
     except UNDECODABLE:
-        return f"a node answered {answer.status}"
+        return {"error": f"a node answered {answer.status}"}
+
+
+def error_of(answer: Answer) -> str:
+    return str(_fields_of(answer).get("error") or "")

@@ -18,7 +18,7 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -64,6 +64,15 @@ class Reply(NamedTuple):
             raise ValueError(f"answered {self.status}, and no JSON object: {error}") from error
 
 
+def was_not_carried_out(status: int, answer: Mapping[str, Any]) -> bool:
+    """Whether an answer with a status of 500 or more proves that the request had no effect.
+
+    Only a node's own 503 does, which we know by its fields. A proxy such as Envoy also answers 503 if it loses its
+    connection after it has passed the request on.
+    """
+    return status == 503 and {"error", "field"} <= answer.keys() and not answer.get("unknown")
+
+
 class ApiClient:
     """Asks the nodes of a cluster. Safe for threads; a forked child must make its own."""
 
@@ -98,7 +107,7 @@ class ApiClient:
         Each node is tried once, even if the one before may have carried out the request: all requests of this API
         can safely be repeated. Raises Refused or UnknownTask if a node answers so. Raises ClusterUnreachable if no
         node can serve it; its ``maybe`` is set if a node may have carried out the request. ``on_lost`` gets each
-        node that has failed and may have done so, also if a proxy has answered 503 for it.
+        node that has failed and may have done so.
         """
         failures: list[str] = []
         maybe, refusals = False, 0
@@ -136,7 +145,8 @@ class ApiClient:
                 answer = reply.document(self.float_hook)
             except ValueError as error:
                 if reply.status < 500:
-                    raise Refused(f"{node} {error}", reply.status) from error
+                    unknown = {"unknown": True} if maybe and method != "GET" else None
+                    raise Refused(f"{node} {error}", reply.status, answer=unknown) from error
                 answer = {"error": str(error)}  # of a proxy, for example
                 fails_at_once = reply.status in (502, 503)
             if reply.status < 400:
@@ -144,16 +154,16 @@ class ApiClient:
                 return answer
             text = str(answer.get("error") or answer)
             if reply.status >= 500:
-                # With status 503 the node did not carry out the request. With any other it may have.
-                maybe |= reply.status != 503
-                if answer.get("unknown") is not False:
+                if not was_not_carried_out(reply.status, answer):
+                    maybe = True
                     on_lost(node)
                 failures.append(f"{node}: {text}")
                 continue
             self._first = number
             refused = UnknownTask if reply.status == 404 else Refused
-            if maybe and method != "GET" and reply.status in (404, 409):
-                # Such as "nothing to retry", because our own first request has retried it.
+            if maybe and method != "GET":
+                # Such as "nothing to retry", because our own first request has retried it. Or a proxy refuses the
+                # second try because it has too many requests.
                 text += (
                     "; but this request was sent before and got no answer, so it may have been carried out"
                 )

@@ -33,7 +33,7 @@ def post_tasks(
             if isinstance(error, Refused) and error.status == 409 and error.field == "key":
                 before = f"{sent} of {len(ids)} tasks were stored, and then: " if sent else ""
                 raise KeyConflict(f"{before}{error}") from error
-            if sent or getattr(error, "maybe", False):
+            if sent or _may_be_stored(error):
                 raise UnknownSubmit(
                     f"{sent} of {len(ids)} tasks were stored, of the rest it is not known: {error}; "
                     "sending the same ids again is safe",
@@ -47,12 +47,16 @@ def post_tasks(
     return known
 
 
+def _may_be_stored(error: ClusterUnreachable | Refused) -> bool:
+    return bool(error.answer.get("unknown")) if isinstance(error, Refused) else error.maybe
+
+
 def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[str, int]) -> dict[str, Any]:
     post = partial(request, "POST", "/v1/tasks", content=content, content_type="application/x-ndjson")
     try:
         return post(params=params or None)
     except Refused as error:
-        if error.status != 400 or IS_NEW not in str(error):
+        if error.status != 400 or IS_NEW not in str(error) or _may_be_stored(error):
             raise
     # No remote worker has declared the handler yet. The caller knows its queue, so the tasks may wait, as they
     # would if this client wrote to the log itself. Nodes of earlier releases refuse the parameter, so it is not

@@ -272,6 +272,23 @@ def test_a_lost_answer_is_unknown_and_the_same_ids_may_be_sent_again(start: Star
     assert [task["id"] for task in node.tasks] == ["1", "2", "1", "2"]
 
 
+@pytest.mark.parametrize(
+    "second", [None, (429, {"error": "too many requests"})], ids=["alone", "then a refusal"]
+)
+def test_a_proxys_503_after_the_node_has_stored_the_task_is_unknown(
+    start: Start, token: None, second
+) -> None:
+    def lost(node: ScriptedNode, call: str, body: bytes, query: Mapping[str, str]) -> Answer | None:
+        answer = working(node, call, body, query)
+        return (503, {"error": "upstream reset"}) if call == "POST /v1/tasks" else answer
+
+    nodes = [start(lost), *([start(lambda *asked: second)] if second else [])]
+    with pytest.raises(UnknownSubmit) as caught:
+        Client(",".join(node.url for node in nodes)).send("shop.charge", [b"{}"])
+    assert [task["id"] for task in nodes[0].tasks] == ["1"]
+    assert len(caught.value.ids) == 1
+
+
 def test_a_refusal_names_the_field(start: Start, token: None) -> None:
     def route(node: ScriptedNode, call: str, body: bytes, query: Mapping[str, str]) -> Answer | None:
         if call == "POST /v1/tasks":

@@ -288,7 +288,7 @@ def test_a_submit_whose_answer_is_lost_names_its_ids_and_can_be_repeated(asking)
 def test_a_submit_is_unknown_only_if_a_node_may_have_got_it(asking):
     answers = ids_and_tasks()
     with serving(answers) as node:
-        answers["POST /v1/tasks"] = (503, {"error": "no quorum"})
+        answers["POST /v1/tasks"] = (503, {"error": "no quorum", "field": None})
         assert asking("submit", "shop.x", nodes=[node])[0] == 3
         answers["POST /v1/tasks"] = lambda asked: 1 // 0  # the connection ends without an answer
         assert asking("submit", "shop.x", nodes=[node])[0] == 4

@@ -33,11 +33,35 @@ def test_a_healthy_node_is_not_skipped_when_another_thread_finds_it_first():
         client.close()
 
 
-@pytest.mark.parametrize(("first_status", "is_unknown"), [(503, False), (504, True)])
-def test_a_refusal_says_if_an_earlier_try_may_have_caused_it(first_status, is_unknown):
+NO_QUORUM = {"error": "no quorum", "field": None}
+FAILURES = [
+    pytest.param((503, NO_QUORUM), False, id="a node's 503"),
+    pytest.param((503, NO_QUORUM | {"unknown": False}), False, id="a node's 503 that says so"),
+    pytest.param((503, NO_QUORUM | {"unknown": True}), True, id="a node's 503 that cannot tell"),
+    pytest.param((504, NO_QUORUM | {"unknown": True}), True, id="a node's 504"),
+    pytest.param((503, "upstream connect error"), True, id="a proxy's 503"),
+    pytest.param((503, {"error": "upstream reset"}), True, id="a proxy's 503 as JSON"),
+    pytest.param((502, "bad gateway"), True, id="a proxy's 502"),
+]
+
+
+@pytest.mark.parametrize(("failure", "is_unknown"), FAILURES)
+def test_only_a_nodes_own_answer_says_that_a_request_was_not_carried_out(failure, is_unknown):
+    lost = []
+    with (
+        serving({"POST /v1/tasks": failure}) as node,
+        closing(ApiClient([f"127.0.0.1:{node.port}"], "token")) as client,
+        pytest.raises(ClusterUnreachable) as raised,
+    ):
+        client.ask("POST", "/v1/tasks", b"{}", timeout_s=60, connect_s=60, on_lost=lost.append)
+    assert (raised.value.maybe, bool(lost)) == (is_unknown, is_unknown)
+
+
+@pytest.mark.parametrize(("failure", "is_unknown"), FAILURES)
+def test_a_refusal_says_if_an_earlier_try_may_have_caused_it(failure, is_unknown):
     route = "POST /v1/tasks/1/retry"
     with (
-        serving({route: (first_status, {})}) as first,
+        serving({route: failure}) as first,
         serving({route: (409, {"error": "not dead"})}) as second,
     ):
         client = ApiClient([f"127.0.0.1:{node.port}" for node in (first, second)], "token")
