@@ -459,6 +459,7 @@ def test_an_act_on_very_many_tasks_waits_until_a_person_has_typed_their_number(b
     assert complaints == []
 
 
+@pytest.mark.nightly
 def test_axe_finds_nothing_on_any_screen_that_people_with_disabilities_could_not_use(
     directory: Path, browser: Browse
 ) -> None:
