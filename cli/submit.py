@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from enum import StrEnum
-from itertools import count as count_up
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 from typing import Annotated, Any
@@ -16,25 +14,22 @@ import msgspec
 from typer import Argument, Option
 
 from oncekeeper.cli import completion
-from oncekeeper.cli.api import Api, Unanswered, connect
+from oncekeeper.cli.api import connect
 from oncekeeper.cli.changed_code import note_changed_code
+from oncekeeper.cli.file_submit import FileSubmit
 from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption, seconds
-from oncekeeper.cli.output import DONE, UNKNOWN, BadUsage, CliError, note, print_json
+from oncekeeper.cli.output import DONE, BadUsage, note, print_json
 from oncekeeper.cli.results import wait_for_results
-from oncekeeper.cli.status import progress
-from oncekeeper.cli.task_files import body_in, opened, tasks_in
+from oncekeeper.cli.sending import BATCH_TASKS, Sending, batches, wants_id
+from oncekeeper.cli.task_files import body_in
+from oncekeeper.cli.unfinished import Unfinished
 from oncekeeper.text import units
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.text_files import BadText
 from oncekeeper.text.words import counted
 
-BATCH_TASKS = 2_000
-BATCH_BYTES = 1 << 20
 BODY_CHARS_SHOWN = 200
 COUNT_MAX = 100_000_000
-
-Placed = tuple[str, dict[str, Any]]  # the task's line in the user's file ("": there is no file), and the task
-
 
 Then = StrEnum("Then", "RUN ENQUEUE")
 IfFails = StrEnum("IfFails", "WAIT CANCEL RUN")
@@ -73,7 +68,7 @@ def submit(
     ] = None,
     first_id: Annotated[
         int | None,
-        Option("--id", help="Repeat a submit whose answer was lost: the id of its first task."),
+        Option("--id", help="Repeat a submit that was interrupted: the id that its error names."),
     ] = None,
     wait: Annotated[bool, Option("--wait", help="Wait for the end, and print the result as JSON.")] = False,
     timeout: Annotated[
@@ -83,6 +78,9 @@ def submit(
     new: NewHandlerOption = False,
     cluster: ClusterOption = None,
     json: JsonOption = False,
+    keep_ids: Annotated[
+        bool, Option("--keep-ids", help="With --file: this cluster gave out the file's ids for these tasks.")
+    ] = False,
 ) -> int:
     if timeout is not None and not (wait and timeout >= 0):
         raise BadUsage("--timeout goes with --wait, and must not be negative. The task's own limit is --ttr")
@@ -102,15 +100,19 @@ def submit(
         raise BadUsage(rule)
     if file is not None and (body is not None or key is not None or count != 1):
         raise BadUsage("--file goes with neither --body nor --key nor --count: its lines say that")
-    tasks: Iterator[Placed]
+    if file is None and keep_ids:
+        raise BadUsage("--keep-ids goes with --file")
     with ExitStack() as stack:
         if file is None:
-            total, tasks = count, zip(repeat(""), _same_tasks(common, body, key, count))
+            total, send = count, partial(_send_same, task=_same_task(common, body, key, count))
         else:
-            total, tasks = _file_tasks(stack, file, common)
-        shown = not json and total > BATCH_TASKS
+            typed = common | {"due": delay or at}
+            tasks = FileSubmit(stack, file, common, typed, keep_ids or first_id is not None)
+            total, send = tasks.total, partial(tasks.send)
         api = connect(cluster)
-        ids, duplicates, past = _submit_all(api, tasks, total, first_id, shown, new)
+        sending = Sending(api, total, new, not json and total > BATCH_TASKS, str(file or ""))
+        send(sending, first_id=first_id)
+    ids, duplicates, past = sending.ids, sending.duplicates, sending.past
     submitted = {"ids": ids, "duplicates": duplicates} | ({"past": past} if past else {})
     if not json:
         if past:
@@ -161,9 +163,7 @@ def duration_ms(name: str, text: str) -> int:
     return milliseconds
 
 
-def _same_tasks(
-    common: dict[str, Any], body: str | None, key: str | None, count: int
-) -> Iterator[dict[str, Any]]:
+def _same_task(common: dict[str, Any], body: str | None, key: str | None, count: int) -> dict[str, Any]:
     if "handler" not in common:
         raise BadUsage("handler is missing: name it, as in `oncekeeper submit shop.charge --body …`")
     if not 1 <= count <= COUNT_MAX:
@@ -173,7 +173,7 @@ def _same_tasks(
     message = common | {"body": body_of(body)}
     if key is not None:
         message["key"] = key
-    return (dict(message) for _ in range(count))
+    return message
 
 
 def body_of(text: str | None) -> msgspec.Raw:
@@ -186,109 +186,10 @@ def body_of(text: str | None) -> msgspec.Raw:
         raise BadUsage(f"body={cut(text, BODY_CHARS_SHOWN)} {error}") from error
 
 
-def _file_tasks(stack: ExitStack, file: Path, common: dict[str, Any]) -> tuple[int, Iterator[Placed]]:
-    """Checks the form of all tasks in the file. Returns their number, and the tasks."""
-
-    def placed() -> Iterator[Placed]:
-        for number, message in tasks_in(content):
-            if not isinstance(message.get("handler", common.get("handler")), str):
-                raise BadText(f"line {number}: handler is missing, here and as argument")
-            yield f"{file}, line {number}", common | message
-
-    try:
-        content = stack.enter_context(opened(file))
-        return sum(1 for _ in placed()), placed()
-    except FileNotFoundError:
-        raise BadUsage(f"file={file}: there is no such file") from None
-    except OSError as error:
-        raise BadUsage(f"file={file}: {error.strerror}") from None
-    except BadText as error:
-        raise BadUsage(f"{file}, {error}; nothing was submitted") from None
-
-
-def _submit_all(
-    api: Api, tasks: Iterator[Placed], total: int, first_id: int | None, shown: bool, is_new: bool = False
-) -> tuple[list[str], int, int]:
-    given = None if first_id is None else count_up(first_id)
-    ids: list[str] = []
-    duplicates = past = 0
-    with progress("submitting", shown) as show:
-        for batch in _batches(tasks):
-            lines = _numbered(api, [task for _, task in batch], given)
-            try:
-                answer = api.post_lines("/v1/tasks" + "?is_new=1" * is_new, lines)
-            except CliError as refused:
-                is_unknown = isinstance(refused, Unanswered) and refused.maybe
-                error = _unknown(refused, batch) if is_unknown else _in_place(refused, batch)
-                if ids:
-                    # Say which tasks were stored, so that the user can leave them out in the next attempt.
-                    stored = counted(len(ids), "task was", "tasks were")
-                    text = f"{error}; {stored} stored before, the last is {ids[-1]}"
-                    raise CliError(text, error.code, **error.details) from refused
-                raise error from refused
-            ids += answer["ids"]
-            duplicates += answer.get("duplicates", 0)
-            past += answer.get("past", 0)
-            show(len(ids), total or None)
-    return ids, duplicates, past
-
-
-def _unknown(error: CliError, batch: list[Placed]) -> CliError:
-    """Returns the error for the case that a node may have stored the tasks of ``batch``.
-    It says how to repeat them safely."""
-    ids = [task["id"] for _, task in batch if "id" in task]
-    if not ids:
-        how = "repeat the command: the keys make that safe"
-    elif len(batch) == 1:
-        how = f"it may have been stored as {ids[0]}. Repeat the command with --id {ids[0]}: then it runs once"
-    else:
-        which = f"{batch[0][0]} to {batch[-1][0]}" if batch[0][0] else f"--count {len(batch)}"
-        how = (
-            f"{len(batch)} tasks may have been stored, from {ids[0]} to {ids[-1]}, and those after them were not. "
-            f"Repeat just these ({which}) with --id {ids[0]}: then each runs once"
-        )
-    return CliError(f"{error}; {how}", UNKNOWN, ids=ids)
-
-
-def _in_place(error: CliError, batch: list[Placed]) -> CliError:
-    """Replaces the number of a task in a node's error by its line in the user's file."""
-    matched = re.match(r"tasks\[(\d+)\]\.?", str(error))
-    if not matched or int(matched[1]) >= len(batch):
-        return error
-    place = batch[int(matched[1])][0]
-    text = str(error)[matched.end() :]
-    return CliError(f"{place}: {text}" if place else text, error.code, **error.details)
-
-
-def _batches(tasks: Iterator[Placed]) -> Iterator[list[Placed]]:
-    batch: list[Placed] = []
-    size = 0
-    for place, task in tasks:
-        batch.append((place, task))
-        size += len(task["body"])
-        if len(batch) >= BATCH_TASKS or size >= BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
-
-
-def _numbered(api: Api, batch: list[dict[str, Any]], given_ids: Iterator[int] | None) -> list[bytes]:
-    """Gives ids to the tasks that have none, and encodes all tasks.
-
-    With fixed ids a request can be repeated if there is no answer, and each task is still stored only once.
-    """
-    wanting = [task for task in batch if "key" not in task and "id" not in task]
-    if given_ids is not None:
-        for task in wanting:
-            task["id"] = str(next(given_ids))
-        wanting = []
-    at = 0
-    while at < len(wanting):
-        given = api.post("/v1/ids", {"count": len(wanting) - at})
-        for number in range(given["start"], given["start"] + given["count"]):
-            wanting[at]["id"] = str(number)
-            at += 1
-            if at == len(wanting):
-                break
-    return [msgspec.json.encode(task) for task in batch]
+def _send_same(sending: Sending, task: dict[str, Any], first_id: int | None) -> None:
+    """The same command line twice means two submits, so nothing is remembered of an interrupted one."""
+    with closing(Unfinished()) as record:
+        if first_id is not None and wants_id(task):
+            record.add_run(first_id, sending.total)
+        runs = sending.allocate(sending.total * wants_id(task), record)
+        sending.store(zip(repeat(b""), batches(repeat(("", task), sending.total))), runs, record)

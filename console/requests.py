@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, TypeVar
 
 import msgspec
@@ -10,6 +11,7 @@ from aiohttp import web
 from oncekeeper.console.access import Person
 from oncekeeper.console.node_client import Answer
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.text.strict_json import contradiction_in
 
 PERSON = web.RequestKey("person", Person)
 T = TypeVar("T")
@@ -25,10 +27,14 @@ class RequestRefused(Exception):
 async def decode(request: web.Request, kind: type[T]) -> T:
     if request.content_type != "application/json":
         raise RequestRefused(415, "Content-Type: must be application/json", "Content-Type")
+    raw = await request.read() or b"{}"
     try:
-        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+        decoded = msgspec.json.decode(raw, type=kind)
     except UNDECODABLE as error:
         raise RequestRefused(400, f"body: {error}", "body") from None
+    if twice := await asyncio.to_thread(contradiction_in, raw):
+        raise RequestRefused(400, f"body: {twice}", "body")
+    return decoded
 
 
 def reply(content: Any, status: int = 200) -> web.Response:

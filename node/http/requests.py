@@ -7,6 +7,7 @@ documented is what is checked.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
@@ -24,6 +25,7 @@ from oncekeeper.message.envelope import NAME, parse_time
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.text.cutting import QUOTED_CHARS, cut, quoted
+from oncekeeper.text.strict_json import contradiction_in
 
 S = TypeVar("S", bound=msgspec.Struct)
 Handler = Callable[..., Awaitable[Any]]
@@ -41,6 +43,7 @@ WHO = web.RequestKey("who", str)
 """The person or program whose key came with the request; "" if it was another token."""
 BODY_BYTES_MAX = 64 * 1024 * 1024  # of one request, which may submit many tasks
 PLAIN_BYTES_MAX = 4 * 1024 * 1024  # of a request without tasks, results or code
+PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
 LOOK_BYTES = 256 * 1024  # a body is checked while it arrives: at this size, and whenever it has doubled
 
 PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f\xad\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff]*$(?!\n)"
@@ -100,6 +103,8 @@ class Route(NamedTuple):
     accepts: tuple[Any, ...] = ()
     """The types of a body that the handler reads itself."""
     bytes_max: int = PLAIN_BYTES_MAX
+    has_results: bool = False
+    """Results are taken even if an object in them says two things, because their tasks have had their effects."""
 
 
 class HandlerSignature:
@@ -110,7 +115,7 @@ class HandlerSignature:
         self.path: list[str] = re.findall(r"{(\w+)}", route.path)
         self.query: type[Query] = hints.get("query", Query)
         self.body: type[msgspec.Struct] | None = hints.get("body")
-        self._bytes_max = route.bytes_max
+        self._route = route
 
     async def read(self, node: NodeApi, request: web.Request) -> dict[str, Any]:
         """Returns the arguments of the handler. Raises ApiError 400, which names the field and the rule."""
@@ -120,10 +125,18 @@ class HandlerSignature:
         if request.query or self.query is not Query:
             given["query"] = _signed(read_query(request.query, self.query), request[WHO])
         if self.body is not None:
-            given["body"] = _signed(
-                read_body(await read_bytes(request, self._bytes_max), self.body), request[WHO]
-            )
+            raw = await read_bytes(request, self._route.bytes_max)
+            given["body"] = _signed(read_body(raw, self.body), request[WHO])
+            if not self._route.has_results:
+                await _check_clear(raw)
         return {name: given[name] for name in self.takes}
+
+
+async def _check_clear(raw: bytes) -> None:
+    """Raises ApiError if an object in this valid JSON says two things."""
+    is_short = len(raw) <= PARSED_HERE_BYTES
+    if twice := contradiction_in(raw) if is_short else await asyncio.to_thread(contradiction_in, raw):
+        raise ApiError(400, f"body: {twice}", "body")
 
 
 def _signed(given: S, who: str) -> S:

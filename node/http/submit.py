@@ -30,20 +30,36 @@ from oncekeeper.message.envelope import (
 )
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
-from oncekeeper.node.http.requests import BLOCKS, BODY_BYTES_MAX, WHO, Query, id_texts, read_bytes
+from oncekeeper.node.http.requests import (
+    BLOCKS,
+    BODY_BYTES_MAX,
+    PARSED_HERE_BYTES,
+    WHO,
+    Query,
+    id_texts,
+    read_bytes,
+)
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES, SubmitRounds
 from oncekeeper.node.operations.first_tasks import FirstTasks, is_unique
-from oncekeeper.node.operations.submit import IDS_MAX, IdBlocks, allocate, check_messages, submit, wrong_field
+from oncekeeper.node.operations.submit import (
+    IDS_MAX,
+    IdBlocks,
+    allocate,
+    check_messages,
+    rehearse,
+    submit,
+    wrong_field,
+)
 from oncekeeper.submits.parent import names_cluster, parent_text, with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
+from oncekeeper.text.strict_json import contradiction_in
 from oncekeeper.text.text_files import why_no_json
 
 ROUNDS: web.AppKey[SubmitRounds] = web.AppKey("rounds")
 FIRSTS: web.AppKey[FirstTasks] = web.AppKey("firsts")
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 20_000  # of one request; each takes some microseconds of the event loop, which also serves Raft
-PARSED_HERE_BYTES = 64 * 1024  # larger bodies are parsed in a thread, to keep the event loop free
 EXPLAINED_BYTES = 1 << 20  # a wrong text up to this length is parsed again, to name its mistake
 _LINE = re.compile(rb"\S[^\n]*")  # a line that is not empty
 
@@ -55,15 +71,17 @@ class IdsBody(msgspec.Struct, forbid_unknown_fields=True):
 class IdsAnswer(msgspec.Struct):
     start: int
     count: int
+    cluster: str
 
 
 async def post_ids(node: NodeApi, body: IdsBody) -> IdsAnswer:
     """Allocate a range of ids
 
-    For clients that write to the log themselves. `start` to `start + count - 1` are the caller's alone.
+    For clients that write to the log themselves. `start` to `start + count - 1` are the caller's alone, in the
+    cluster whose id is `cluster`.
     """
     block = await allocate(node, body.count)
-    return IdsAnswer(block.start, block.count)
+    return IdsAnswer(block.start, block.count, node.identity.cluster_id)
 
 
 class TasksBody(msgspec.Struct):
@@ -120,22 +138,59 @@ async def post_tasks(node: NodeApi, request: web.Request, query: SubmitQuery) ->
     Send one message, or `{"tasks": [...]}`, or one message per line as application/x-ndjson. All tasks are stored
     durably before the answer, or none. `duplicates` counts tasks that were submitted before, and do not run again.
     `past` counts tasks whose `due` is past, and which run now. After 503 nothing was stored. After 504 (`unknown:
-    true`), send the same tasks again with the `ids` of the answer. 409: a `key` was submitted before, with another
-    handler or body.
+    true`), send the same tasks again with the `ids` of the answer. 409: a `key` or `id` belongs to a task with
+    another handler or body.
 
     A single `unique` task without `id`, `key`, `due` and `after` gets the id of the task that stands for it.
     """
     if query.together and not await node.with_log(lambda log: isinstance(log, KeyedLog)):
         raise ApiError(400, f"together: {NOT_TOGETHER}", "together")
-    raw = await read_bytes(
-        request, BODY_BYTES_MAX, lambda some: asyncio.to_thread(_check_count, request.content_type, some)
-    )
+    raw = await _read(request)
     origin = Origin(request[WHO], request.remote, request.headers.get("User-Agent", ""), _parent(node, query))
     work = partial(submit_body, node, request.app[BLOCKS], raw, request.content_type, origin, query.is_new)
     store = partial(request.app[ROUNDS].run, work) if len(raw) <= SMALL_BYTES else work
     if (message := _single_unique(node, raw, request.content_type, origin)) is not None:
         return await _submit_unique(node, request.app[FIRSTS], message, store)
     return await store()
+
+
+class CheckQuery(Query):
+    is_new: Annotated[bool, Meta(description="as for POST /v1/tasks")] = False
+
+
+class MissingRow(msgspec.Struct):
+    at: int
+    id: str
+
+
+class CheckedAnswer(msgspec.Struct):
+    ids: list[str | None]
+    missing: list[MissingRow]
+    cluster: str
+
+
+async def post_check(node: NodeApi, request: web.Request, query: CheckQuery) -> CheckedAnswer:
+    """Check tasks, and store nothing
+
+    For more tasks than one request takes: check all parts before you submit the first. It takes and refuses what
+    POST /v1/tasks does, with one exception: `missing` lists the ids in `after` that are no tasks yet, each with the
+    position of a message that names it. `ids` has null for a task without `id` and `key`. `cluster` is the id of
+    this cluster.
+    """
+    origin = Origin(request[WHO], request.remote)
+    messages, bulk = await _messages(node, await _read(request), request.content_type, origin)
+    missing = await rehearse(node, messages, bulk=bulk, is_new=query.is_new)
+    return CheckedAnswer(
+        [None if message.id is None else id_text(message.id) for message in messages],
+        [MissingRow(at, id_text(task_id)) for at, task_id in missing],
+        node.identity.cluster_id,
+    )
+
+
+async def _read(request: web.Request) -> bytes:
+    return await read_bytes(
+        request, BODY_BYTES_MAX, lambda some: asyncio.to_thread(_check_count, request.content_type, some)
+    )
 
 
 def _parent(node: NodeApi, query: SubmitQuery) -> str:
@@ -207,15 +262,20 @@ async def post_first(node: NodeApi, request: web.Request, body: FirstBody) -> Fi
 async def submit_body(
     node: NodeApi, blocks: IdBlocks, raw: bytes, content_type: str, origin: Origin, is_new: bool = False
 ) -> SubmitAnswer:
-    queues = {name: info.queue for name, info in node.handlers.items()}
-    if len(raw) > PARSED_HERE_BYTES:
-        messages, bulk = await asyncio.to_thread(read_messages, raw, content_type, origin, queues)
-    else:
-        messages, bulk = read_messages(raw, content_type, origin, queues)
+    messages, bulk = await _messages(node, raw, content_type, origin)
     now_ms = wall_ms()
     past = sum(0 < message.due_ms <= now_ms for message in messages)
     ids, duplicates = await submit(node, blocks, messages, bulk=bulk, is_new=is_new)
     return SubmitAnswer(id_texts(ids), duplicates, past or UNSET)
+
+
+async def _messages(
+    node: NodeApi, raw: bytes, content_type: str, origin: Origin
+) -> tuple[list[Message], bool]:
+    queues = {name: info.queue for name, info in node.handlers.items()}
+    if len(raw) > PARSED_HERE_BYTES:
+        return await asyncio.to_thread(read_messages, raw, content_type, origin, queues)
+    return read_messages(raw, content_type, origin, queues)
 
 
 def read_messages(
@@ -238,6 +298,8 @@ def read_messages(
         except InvalidTask as error:
             mistake = _mistake(bytes(part), content_type) if error.field == "message" else ""
             raise wrong_field(at, bulk, error.field, mistake or error.rule) from None
+        if twice := contradiction_in(bytes(part)):
+            raise wrong_field(at, bulk, "body" if contradiction_in(message.body) else "message", twice)
         if message.due_ms > now_ms + DUE_MS_MAX:
             raise wrong_field(at, bulk, "due", DUE_RULE)
         if message.then == ENQUEUED:
@@ -264,7 +326,11 @@ def _parts(content_type: str, raw: bytes) -> tuple[list[bytes | msgspec.Raw], bo
     try:
         if not _decode_tasks(raw).tasks:
             return [raw], False
-        return list(msgspec.json.decode(_decode_only_tasks(raw).tasks, type=list[msgspec.Raw])), True
+        tasks = _decode_only_tasks(raw).tasks
+        # A comma outside of the array means a second field. Each task is looked at later.
+        if raw.count(b",") > bytes(tasks).count(b",") and (twice := contradiction_in(raw)):
+            raise ApiError(400, f"tasks: {twice}", "tasks")
+        return list(msgspec.json.decode(tasks, type=list[msgspec.Raw])), True
     except UNDECODABLE as error:
         field, rule = explain(error, "body")
         rule += " beside tasks" if rule == "unknown field" else ""

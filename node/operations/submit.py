@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgspec
 
-from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import ChildLog, lists_of
@@ -26,12 +27,13 @@ from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownA
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
+from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child, names_cluster
 from oncekeeper.submits.value_order import ValueOrder
-from oncekeeper.text.hints import IS_NEW, not_registered
+from oncekeeper.text.hints import IS_NEW, NO_TASK, OWN_NAMES, not_registered
 
 BLOCK_IDS = 4096
 PROPOSE_MS = 5000
@@ -99,23 +101,50 @@ async def submit(
         assert only.id is not None
         await _append(node, messages, (only.id,))
         return Submitted([only.id], 0)
-    await _check_ids(node, messages, bulk)
-    _check_order(messages, bulk)
-    await _check_after(node, messages, bulk)
+    stored, missing = await _check_against_others(node, messages, bulk)
+    if missing:
+        position, awaited = missing[0]
+        raise wrong_field(position, bulk, "after", f"{id_text(awaited)} {NO_TASK}")
     positions = _by_values(messages)
     with_ids = await _with_ids(node, blocks, [messages[at] for at in positions])
     by_position = dict(zip(positions, with_ids, strict=True))
     ids = [task_id for at in range(len(messages)) if (task_id := by_position[at].id) is not None]
-    try:
-        in_log = await _in_log(node, with_ids)
-    except KeyConflict as error:
-        raise ApiError(409, str(error), "key") from error
-    new, duplicates = _without_known(node, with_ids, in_log)
+    in_log = await _in_log(node, with_ids)
+    new, duplicates = _without_known(node, with_ids, in_log | stored)
     if len(new) < len(with_ids):
         await _list_known(node, with_ids, {message.id for message in new})
     # Another request may have stored the same keys since we looked. Only the commit knows which was first.
     overtaken = await _append(node, new, ids) - sum(message.id in in_log for message in new)
     return Submitted(ids, min(len(ids), duplicates + max(0, overtaken)))
+
+
+async def rehearse(
+    node: NodeApi, messages: Sequence[Message], *, bulk: bool = False, is_new: bool = False
+) -> list[tuple[int, TaskId]]:
+    """Raises what ``submit`` would raise about these tasks, and stores nothing.
+
+    Returns the tasks in ``after`` that do not exist, each with the position of a message that names it. They are no
+    error here, because the caller may be going to submit them first.
+    """
+    await check_messages(node, messages, bulk=bulk, is_new=is_new)
+    messages = _marked(node, messages, bulk)
+    _, missing = await _check_against_others(node, messages, bulk)
+    await _in_log(node, messages)
+    with _log_errors(()):  # the length of a message depends on its id, so take the longest number
+        await _check_sizes(
+            node, [msgspec.structs.replace(each, id=each.id or RANGE_ID_MAX) for each in messages]
+        )
+    return missing
+
+
+async def _check_against_others(
+    node: NodeApi, messages: Sequence[Message], bulk: bool
+) -> tuple[set[TaskId], list[tuple[int, TaskId]]]:
+    """Checks ids and ``after``. Returns what ``stored_before`` and ``_missing_after`` find."""
+    await _check_ids(node, messages, bulk)
+    check_repeats(messages)
+    _check_order(messages, bulk)
+    return await stored_before(node, messages, bulk), await _missing_after(node, messages, bulk)
 
 
 def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
@@ -134,7 +163,7 @@ def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Mess
 
 def _is_plain_and_new(node: NodeApi, message: Message) -> bool:
     """Whether ``submit`` may skip its other steps, because they would find no error and change nothing. Clients
-    mostly send such tasks."""
+    mostly send such tasks. They take the id from a range of their own, so it is not looked up in the log."""
     if not isinstance(message.id, int) or message.after or not message.submitted_ms:
         return False
     return node.ledger.describe(message.id).state == "new"
@@ -201,7 +230,9 @@ async def _check_ids(node: NodeApi, messages: Sequence[Message], bulk: bool) -> 
     number = first_that_is(node, Outcome.UNALLOCATED, ids_of(numbers))
     if number is not None:
         at = next(place for place, other in given if other == number)
-        rule = f"{id_text(number)} is outside every allocated range: leave it out, or POST /v1/ids"
+        rule = (
+            f"{id_text(number)} is outside every allocated range: leave it out, or POST /v1/ids. {OWN_NAMES}"
+        )
         raise wrong_field(at, bulk, "id", rule)
 
 
@@ -237,33 +268,31 @@ def _named_too_early(at: int, bulk: bool, later: TaskId) -> ApiError:
     return wrong_field(at, bulk, "after", rule)
 
 
-async def _check_after(node: NodeApi, messages: Sequence[Message], bulk: bool) -> None:
-    """Raises ApiError if a task would wait for one that does not exist."""
+async def _missing_after(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[tuple[int, TaskId]]:
+    """Returns the tasks in ``after`` that do not exist, each with the position of a message that names it. Raises
+    ApiError for an id that was never given out."""
     places = {message.after: at for at, message in reversed(list(enumerate(messages))) if message.after}
     if not places:
-        return
+        return []
     if any(first_that_is(node, Outcome.UNALLOCATED, after) is not None for after in places):
         await fresh(node)  # another node may have allocated the id a moment ago
     here = {message.id for message in messages}
+    missing: list[tuple[int, TaskId]] = []
     for after, at in places.items():
         wrong = first_that_is(node, Outcome.UNALLOCATED, after)
         if wrong is not None:
             raise wrong_field(at, bulk, "after", f"{id_text(wrong)} was never given out")
         new = [one for one in islice(after, AFTER_LOOKED_UP) if node.ledger.describe(one).state == "new"]
-        asked = [one for one in new if one not in here]
-        missing = await node.with_log(partial(_missing, ids=asked)) if asked else None
-        if missing is not None:
-            rule = (
-                f"{id_text(missing)} is no task: it was never submitted, or so long ago that it is forgotten"
-            )
-            raise wrong_field(at, bulk, "after", rule)
+        if asked := [one for one in new if one not in here]:
+            missing += [(at, one) for one in await node.with_log(partial(_missing, ids=asked))]
+    return missing
 
 
-def _missing(log: TaskLog, ids: list[TaskId]) -> TaskId | None:
-    """Returns the first of these ids that the log does not have. Kafka cannot tell."""
+def _missing(log: TaskLog, ids: list[TaskId]) -> list[TaskId]:
+    """Returns those ids that the log does not have. Kafka cannot tell."""
     if not isinstance(log, KeyedLog):
-        return None
-    return next((one for one in ids if not log.find(one) and not log.find_parked(ids_of([one]))), None)
+        return []
+    return [one for one in ids if not log.find(one) and not log.find_parked(ids_of([one]))]
 
 
 # --- ids, and the append --------------------------------------------------------------------------------------
@@ -300,12 +329,13 @@ async def _with_ids(node: NodeApi, blocks: IdBlocks, messages: Sequence[Message]
 
 
 async def _in_log(node: NodeApi, messages: Sequence[Message]) -> set[TaskId]:
-    """The tasks whose keys the log has already, as far as it can tell. Raises KeyConflict."""
+    """The tasks whose keys the log has already, as far as it can tell. Raises ApiError for a conflict."""
     keyed = [message for message in messages if message.key]
     if not keyed:
         return set()
     batches = batches_of(keyed)
-    return await node.with_log(lambda log: log.known(batches) if isinstance(log, KeyedLog) else set())
+    with _log_errors(()):
+        return await node.with_log(lambda log: log.known(batches) if isinstance(log, KeyedLog) else set())
 
 
 def _without_known(
@@ -343,10 +373,21 @@ async def _append(node: NodeApi, messages: Sequence[Message], ids: Sequence[Task
     ``ids`` are those of the whole call: the caller needs them to submit it again."""
     if not messages:
         return 0
-    try:
-        if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
-            await node.with_log(partial(_check_large, batches_of(large)))
+    with _log_errors(ids):
+        await _check_sizes(node, messages)
         return await node.append(_batches(node, messages)) or 0
+
+
+async def _check_sizes(node: NodeApi, messages: Sequence[Message]) -> None:
+    if large := [message for message in messages if len(message.body) > SMALL_BODY_BYTES]:
+        await node.with_log(partial(_check_large, batches_of(large)))
+
+
+@contextmanager
+def _log_errors(ids: Sequence[TaskId]) -> Iterator[None]:
+    """Turns the log's errors into ApiError. ``ids``: the tasks that may have been stored after an UnknownAppend."""
+    try:
+        yield
     except KeyConflict as error:
         raise ApiError(409, str(error), "key") from error
     except TooLarge as error:

@@ -38,7 +38,7 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
             else:
                 here[task_id] = asked
                 continue
-            if asked != (handler, body) and (handler != batch.handler or not _are_equal(body, asked[1])):
+            if asked != (handler, body) and (handler != batch.handler or not are_equal(body, asked[1])):
                 other = "other arguments" if handler == batch.handler else f"the handler {handler}"
                 refused = refused or (
                     f"key {batch.keys[at]!r}: nothing was stored, because task {id_text(task_id)} has this key and "
@@ -51,7 +51,7 @@ def known_keys(batches: Sequence[TaskBatch], find: Callable[[bytes], TaskBatch |
     return known
 
 
-def _are_equal(one: bytes, other: bytes) -> bool:
+def are_equal(one: bytes, other: bytes) -> bool:
     """Whether two JSON texts are equal, no matter in which order their fields are."""
     try:
         return bool(_decode(one) == _decode(other))

@@ -185,6 +185,15 @@ class KeyedLog(Protocol):
 
 
 @runtime_checkable
+class IndexedLog(Protocol):
+    """A log that can look up many tasks by their ids at once. Kafka cannot."""
+
+    def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
+        """Yields batches with the tasks that have these ids, parked ones too. They may have other tasks as well."""
+        ...
+
+
+@runtime_checkable
 class OnceLog(Protocol):
     """A log that can store tasks together with a mark, all or none. Kafka cannot."""
 

@@ -30,7 +30,7 @@ def post_tasks(
             answer = _post(request, b"\n".join(lines) + b"\n", {"together": 1} if together else {})
             known += int(answer.get("duplicates", 0))
         except (ClusterUnreachable, Refused) as error:
-            if isinstance(error, Refused) and error.status == 409 and error.field == "key":
+            if isinstance(error, Refused) and error.status == 409 and error.field in ("key", "id"):
                 before = f"{sent} of {len(ids)} tasks were stored, and then: " if sent else ""
                 raise KeyConflict(f"{before}{error}") from error
             if sent or _may_be_stored(error):

@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping
 from oncekeeper.text.cutting import listed
 
 RESTART = "If the handler is new, restart the nodes: oncekeeper cluster restart"
+NO_TASK = "is no task: it was never submitted, or so long ago that it is forgotten"
+OWN_NAMES = "To name a task by a value of your own, write that value as key"
 _ALWAYS_LATE = "leave it out: a task is never lost with its worker, and on_doubt says what happens then"
 HANDLER_OPTIONS = {
     "max_retries": "write retries=",

@@ -13,6 +13,19 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from oncekeeper.text.strict_json import contradiction_in
+
+PIECE_CHARS = 1 << 16
+_NO_TEXTS = {  # by their first bytes
+    b"\x1f\x8b": "compressed with gzip: unpack it first",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
+    b"\xfd7zXZ\x00": "compressed with xz: unpack it first",
+    b"BZh91AY&SY": "compressed with bzip2: unpack it first",
+    b"PK\x03\x04": "a ZIP archive or a spreadsheet",
+    b"\xd0\xcf\x11\xe0": "a document of Microsoft Office",
+    b"PAR1\x15": "a Parquet file",
+}
+_NO_CHARACTER = re.compile("[\0\udc80-\udcff]")
 _UNDECODED = re.compile("[\udc80-\udcff]")  # what "surrogateescape" makes of bytes that are no UTF-8
 
 
@@ -28,28 +41,48 @@ SKIPPER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=_refus
 """Only finds where a value of JSON ends, or what is wrong with it."""
 
 
-def lines_in(file: IO[bytes], *, is_ascii: bool = False) -> Iterator[str]:
-    """Yields the lines of a file that can seek, from its beginning. Each ends with a line feed, except perhaps the
-    last. Raises BadText.
+def pieces_in(file: IO[bytes], *, is_ascii: bool = False) -> Iterator[str]:
+    """Yields the text of a file that can seek, from its beginning, in pieces of a limited size. Each line ends with
+    a line feed, except perhaps the last. Raises BadText.
 
     ``is_ascii``: only comments can have other characters than ASCII, so their encoding does not matter.
     """
     file.seek(0)
-    encoding = json.detect_encoding(file.read(4))  # by the mark, or else by the zero bytes
+    head = file.read(10)
+    for mark, kind in _NO_TEXTS.items():
+        if head.startswith(mark):
+            raise BadText(f"it is no text, but {kind}")
+    encoding = json.detect_encoding(head[:4])  # by the mark, or else by the zero bytes
     file.seek(0)
-    text = io.TextIOWrapper(file, encoding, "surrogateescape", newline=None)
+    text, line = io.TextIOWrapper(file, encoding, "surrogateescape", newline=None), 1
     try:
-        for number, line in enumerate(text, 1):
-            if not line.isascii() and _UNDECODED.search(line):
-                if not is_ascii:
-                    raise BadText(f"line {number} is not UTF-8: save the file as UTF-8")
-                line = _UNDECODED.sub("?", line)
-            yield line.removeprefix("\ufeff")  # also where several files were joined
+        while piece := text.read(PIECE_CHARS):
+            if is_ascii:
+                piece = _UNDECODED.sub("?", piece)
+            if (not piece.isascii() or "\0" in piece) and (wrong := _NO_CHARACTER.search(piece)):
+                line += piece.count("\n", 0, wrong.start())
+                cause = "has a zero byte, as in a part that is UTF-16" if wrong[0] == "\0" else "is not UTF-8"
+                raise BadText(f"line {line} {cause}: save the file as UTF-8")
+            line += piece.count("\n")
+            yield piece
     except UnicodeError:
         raise BadText(f"it begins like {encoding}, but is not: save the file as UTF-8") from None
     finally:
         if not file.closed:
             text.detach()  # otherwise the wrapper would close the file
+
+
+def lines_in(file: IO[bytes], *, is_ascii: bool = False) -> Iterator[str]:
+    """Like ``pieces_in``, but yields whole lines."""
+    begun: list[str] = []
+    for piece in pieces_in(file, is_ascii=is_ascii):
+        *ends, rest = piece.split("\n")
+        for end in ends:
+            yield "".join([*begun, end, "\n"]).removeprefix("\ufeff")  # also where several files were joined
+            begun.clear()
+        begun.append(rest)
+    if last := "".join(begun):
+        yield last.removeprefix("\ufeff")
 
 
 def text_of(content: bytes, *, is_ascii: bool = False) -> str:
@@ -64,23 +97,16 @@ def read_text(path: Path, *, is_ascii: bool = False) -> str:
 
 def read_json(path: Path) -> Any:
     """Raises OSError and BadText."""
+    text = read_text(path)
     try:
-        return json.loads(read_text(path), object_pairs_hook=_without_contradiction)
+        value = json.loads(text)
     except json.JSONDecodeError as error:
         raise BadText(json_mistake(error)) from None
     except RecursionError:
         raise BadText("it is nested too deeply") from None
-
-
-def _without_contradiction(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuses a field that has two different values. JSON keeps the last value, so a field that a person adds at
-    the top would silently have no effect."""
-    found: dict[str, Any] = {}
-    for name, value in pairs:
-        if name in found and found[name] != value:
-            raise BadText(f"the field {name[:80]!r} stands twice, with different values")
-        found[name] = value
-    return found
+    if twice := contradiction_in(text):
+        raise BadText(twice)
+    return value
 
 
 def toml_of(text: str) -> dict[str, Any]:
@@ -122,24 +148,31 @@ def _toml_mistake(line: str, at: int, said: str) -> str:
     return said[:1].lower() + said[1:]
 
 
-def json_mistake(error: json.JSONDecodeError, first_line: int = 1) -> str:
-    """Says where a text is no JSON, and names the mistakes that people usually make."""
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+def json_mistake(error: json.JSONDecodeError, first_line: int = 1, first_column: int = 1) -> str:
+    """Says where a text is no JSON, and why. The text begins at this line and column of its file."""
+    cause = json_cause(error.doc[: error.pos].rstrip(), error.doc[error.pos :])
+    cause = cause or error.msg[:1].lower() + error.msg[1:].removesuffix(" at")
+    column = error.colno + (first_column - 1 if error.lineno == 1 else 0)
+    return f"line {first_line - 1 + error.lineno}, column {column}: {cause}"
+
+
+def json_cause(before: str, rest: str) -> str:
+    """Names the mistake between these two texts, if it is one that people usually make; otherwise returns ""."""
     if (before.endswith(",") and rest[:1] in ("}", "]")) or re.match(r",\s*[}\]]", rest):
-        cause = "JSON allows no comma before a closing bracket"
-    elif rest.startswith(("//", "/*", "#")):
-        cause = "JSON allows no comments"
-    elif rest.startswith(("'", "“", "„", "”")):
-        cause = 'JSON needs straight double quotes (")'
-    elif rest.startswith(("True", "False", "None")):
-        cause = "JSON spells them true, false and null"
-    elif rest.startswith("```"):
-        cause = "this is a fence of Markdown, and no JSON"
-    elif not rest.strip():
-        cause = "the text ends before the JSON does"
-    else:
-        cause = error.msg[:1].lower() + error.msg[1:].removesuffix(" at")
-    return f"line {first_line - 1 + error.lineno}, column {error.colno}: {cause}"
+        return "JSON allows no comma before a closing bracket"
+    if rest.startswith(("//", "/*", "#")):
+        return "JSON allows no comments"
+    if rest.startswith(("'", "“", "„", "”")):
+        return 'JSON needs straight double quotes (")'
+    if rest.startswith(("True", "False", "None")):
+        return "JSON spells them true, false and null"
+    if rest.startswith("```"):
+        return "this is a fence of Markdown, and no JSON"
+    if not rest.strip():
+        return "the text ends before the JSON does"
+    if not rest[0].isascii() and not rest[0].isprintable():
+        return f"here is an invisible character (U+{ord(rest[0]):04X}): type a plain space instead"
+    return ""
 
 
 def why_no_json(content: bytes) -> str:

@@ -100,6 +100,9 @@ async def test_a_task_is_submitted_under_an_id_that_makes_a_second_request_harml
         (sent,) = [asked.body for asked in node.asked if asked.path == "/v1/tasks"]
         assert b'{"order": 12345678901234567890123, "cents": 1.10}' in sent
         assert (json.loads(sent)["id"], json.loads(sent)["submitted_by"]) == ("77", "ann, in the console")
+        twice = b'{"handler": "shop.refund", ' + body[1:]
+        async with browser.post("/v1/tasks", data=twice, headers=headers) as answer:
+            assert (answer.status, "'handler' stands twice" in await answer.text()) == (400, True)
 
 
 async def test_a_person_signs_in_with_a_key_until_it_is_taken_away(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,6 +117,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         "deploy": ("/v1/deployments", {"text": "e30=", "signature": "e30="}),
         "check_deployment": ("/v1/deployments/check", {"text": "e30=", "signature": "e30="}),
         "wheel": (f"/v1/deployments/wheel?sha256={'0' * 64}", None),
+        "check_tasks": ("/v1/tasks/check", {"handler": "shop.charge", "body": {}}),
         "first": ("/v1/tasks/first", {"handler": "shop.charge", "body": {}}),
         "skip": ("/v1/partitions/skip", {"partition": 3}),
         "schedule": ("/v1/schedules/tick", None),

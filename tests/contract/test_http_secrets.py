@@ -102,6 +102,7 @@ def bodies_for(tasks: list[TaskId]) -> dict[str, list[Any]]:
     conflicts = [mine | {"key": "order-7"}, *(mine | {"id": each} for each in ids)]
     return {
         "submit": [*conflicts, {"tasks": conflicts[:1]}, {"tasks": conflicts[1:]}, mine | {"after": ids}],
+        "check_tasks": [*conflicts, mine | {"after": ids}],
         "first": [mine],
         "states": [{"ids": ids}],
         "cancel": [{"running": True}],

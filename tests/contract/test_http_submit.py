@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 
 from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.children import children_of
-from oncekeeper.log.port import UnknownAppend, Unsent
+from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
 from oncekeeper.message.envelope import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
@@ -59,6 +60,55 @@ async def test_a_key_submitted_again_is_one_task(node: FakeNode, call: Caller) -
     answer = await call.post("/v1/tasks", keyed)
     assert answer.body == {"ids": [id_text(task_id)], "duplicates": 1}
     assert len(node.log.find(task_id)) == places, "what is executed needs no second place in the log"
+
+
+@pytest.mark.parametrize("task_id", ["2", "k" + "7" * 32])
+@pytest.mark.parametrize("state", ["waiting", "executed", "parked"])
+async def test_an_id_takes_the_same_task_again_and_no_other(
+    node: FakeNode, call: Caller, task_id: str, state: str
+) -> None:
+    node.handlers = {name: handler(name) for name in ("shop.charge", "shop.refund")}
+    await call.post("/v1/ids", {"count": 3})
+    first = TASK | {"id": task_id, "body": {"card": "secret", "n": 1}}
+    if state == "parked":
+        node.log.park([ParkedTask("dead", parse_id(task_id), json.dumps(first).encode(), "it failed", 1)])
+    else:
+        await call.post("/v1/tasks", first)
+    if state == "executed":
+        node.settle(node.join(), one(parse_id(task_id)), Result.DONE)
+    ends = node.log.ends()
+    for other in (TASK | {"id": task_id}, first | {"handler": "shop.refund"}):
+        for body, place in ((other, "id"), ({"tasks": [TASK | {"id": "1"}, other]}, "tasks[1].id")):
+            answer = await call.post("/v1/tasks", body)
+            assert (answer.status, answer.body["field"], node.log.ends()) == (409, "id", ends)
+            assert answer.body["error"].startswith(f"{place} {task_id}: nothing was stored")
+            assert "secret" not in answer.body["error"]
+    answer = await call.post("/v1/tasks", first | {"body": {"n": 1, "card": "secret"}})
+    assert answer.body == {"ids": [task_id], "duplicates": 1}
+
+
+async def test_two_different_tasks_of_a_request_cannot_share_an_id(node: FakeNode, call: Caller) -> None:
+    await call.post("/v1/ids", {"count": 1})
+    answer = await call.post("/v1/tasks", {"tasks": [TASK | {"id": "1"}, TASK | {"id": "1", "body": {}}]})
+    assert (answer.status, answer.body["field"], sum(node.log.ends().values())) == (409, "id", 0)
+
+
+TWICE = b'{"handler": "shop.charge", "body": {"order": {"amount": 1, "amount": 100}}}'
+
+
+@pytest.mark.parametrize(("path", "raw", "field"), [
+    ("/v1/tasks", TWICE, "body"),
+    ("/v1/tasks", b'{"tasks": [%b]}' % TWICE, "tasks[0].body"),
+    ("/v1/tasks", b'{"key": "a", "handler": "shop.charge", "body": {}, "key": "b"}', "message"),
+    ("/v1/tasks", b'{"tasks": [{}], "tasks": [{"handler": "shop.charge", "body": {}}]}', "tasks"),
+    ("/v1/ids", b'{"count": 1, "count": 2}', "body"),
+])  # fmt: skip
+async def test_an_object_that_says_two_things_is_refused(
+    node: FakeNode, call: Caller, path: str, raw: bytes, field: str
+) -> None:
+    answer = await call.ask("POST", path, data=raw, headers={"Content-Type": "application/json"})
+    assert (answer.status, answer.body["field"], sum(node.log.ends().values())) == (400, field, 0)
+    assert "stands twice, with different values" in answer.body["error"]
 
 
 async def test_a_task_that_names_no_queue_goes_to_its_handlers_own(node: FakeNode, call: Caller) -> None:
@@ -264,8 +314,9 @@ async def test_without_a_quorum_a_submission_is_surely_not_stored(node: FakeNode
 
 
 async def test_ids_are_allocated_for_clients_that_write_the_log(node: FakeNode, call: Caller) -> None:
-    assert (await call.post("/v1/ids", {"count": 10})).body == {"start": 1, "count": 10}
-    assert (await call.post("/v1/ids", {"count": 5})).body == {"start": 11, "count": 5}
+    cluster = {"cluster": node.identity.cluster_id}
+    assert (await call.post("/v1/ids", {"count": 10})).body == {"start": 1, "count": 10} | cluster
+    assert (await call.post("/v1/ids", {"count": 5})).body == {"start": 11, "count": 5} | cluster
     for bad in ({"count": 0}, {"count": 1 << 40}, {"count": "x"}, {}):
         answer = await call.post("/v1/ids", bad)
         assert (answer.status, answer.body["field"]) == (400, "count")
@@ -292,3 +343,10 @@ async def test_tasks_of_a_request_that_names_a_parent_are_its_children(node: Fak
     assert {each for listed in children_of([70], node.log).listed for each in listed.ids} == {1, known}
     wrong = await call.post("/v1/tasks?parent=seventy", TASK)
     assert (wrong.status, wrong.body["field"]) == (400, "parent")
+
+
+async def test_a_result_is_not_refused_for_saying_two_things(node: FakeNode, call: Caller) -> None:
+    """Its task has had its effect. The answer must get as far as one with a clear result."""
+    raw = b'{"answers": [{"task": "4", "fence": 1, "ended": "done", "result": {"n": 1, "%b": 2}}]}'
+    clear, twice = [await call.ask("POST", "/v1/pull/answers", data=raw % name) for name in (b"m", b"n")]
+    assert (twice.status, twice.body) == (200, clear.body)

@@ -334,6 +334,7 @@ async def test_these_are_all_routes_that_a_workers_token_opens(call: Caller) -> 
         "POST /v1/ids",
         "POST /v1/log",
         "POST /v1/tasks",
+        "POST /v1/tasks/check",
         "POST /v1/tasks/first",
         "POST /v1/tasks/states",
         "POST /v1/tasks/{id}/cancel",

@@ -20,6 +20,7 @@ from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
     Fetched,
+    IndexedLog,
     Item,
     KeyedLog,
     OnceLog,
@@ -30,7 +31,7 @@ from oncekeeper.log.port import (
     TaskResult,
 )
 from oncekeeper.log.sifting import has_needles, sift
-from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch, encode_task
 from oncekeeper.message.value_keys import partition_of_value, value_keys
 
 NOW_MS = 1_800_000_000_000
@@ -475,6 +476,20 @@ def test_delayed_tasks_that_are_sent_again_under_their_ids_are_stored_once(log: 
     keys.append_new([_due(run(2, 2), 7), _due(random_id, 7), _due(run(5, 1, b'{"other": 1}'), 7)])
     keys.append_new([_due(run(1, 5), 8), _due(random_id, 8)])
     assert _stored(log) == [(1, 8), (2, 7), (3, 7), (4, 8), (5, 7), (5, 8), (keyed_id("default", "x"), 7)]
+
+
+def test_many_tasks_are_found_by_their_ids_at_once(log: TaskLog) -> None:
+    _keyed_log(log).append_new([run(1, 3), run(10, 2), run(50, 1), keyed("a", "b")])
+    log.park(
+        [ParkedTask("dead", 7, encode_task(run(7, 1)), "it failed", 1), ParkedTask("dead", 8, b"?", "", 1)]
+    )
+    assert isinstance(log, IndexedLog)
+    asked = Ids(((3, 8), (30, 5)), keyed("b", "c").ids.keys)
+    found = {task for batch in log.stored_under(asked) for task in zip(batch.ids, batch.bodies, strict=True)}
+    assert {task_id: body for task_id, body in found if task_id in set(asked)} == {
+        **{number: b'{"n": %d}' % number for number in (3, 7, 10)},
+        keyed_id("default", "b"): b"{}",
+    }
 
 
 @pytest.mark.parametrize(

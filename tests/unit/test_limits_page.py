@@ -24,6 +24,7 @@ LIMITS: dict[str, int | str] = {
     "a result": "handlers:RESULT_BYTES_MAX",
     "levels": "message.nesting:DEPTH_MAX",
     "all other fields": "message.envelope:OPTIONS_BYTES_MAX",
+    "one task in a": "cli.task_files:TEXT_BYTES_MAX",
     "characters in the name": max(length for length in range(1000) if NAME.fullmatch("x" * length)),
     "bytes of a key": "message.envelope:KEY_TEXT_BYTES_MAX",
     "ids in `after`": "message.envelope:AFTER_MAX",

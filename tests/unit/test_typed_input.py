@@ -50,7 +50,9 @@ def private(path, content):
 
 
 @pytest.fixture
-def node(monkeypatch):
+def node(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
     def take(asked):
         return 200, {"ids": [json.loads(line)["id"] for line in asked.body.split(b"\n")[:-1]]}
 
@@ -118,7 +120,7 @@ def test_requests_stay_small_however_the_sizes_of_tasks_alternate(node, tmp_path
         (b'{"body": {"n": NaN}}', "line 2: JSON has no NaN"),
         (b"# the rest\n", "line 2, column 1: JSON allows no comments"),
         (b'{"body": {', "the text ends before the JSON does"),
-        (b"[1]", "line 2: a task must be an object"),
+        (b"[1]", "line 2, column 2: a task must be an object"),
         (b'{"body": {"n": ' + b"[" * 100_000, "nested too deeply"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",

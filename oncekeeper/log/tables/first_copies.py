@@ -63,22 +63,34 @@ class FirstCopies:
         with the same ids. Other tasks are not looked for. That would cost each submit time, and their equal copies
         do no harm."""
         delayed = [batch for batch in batches if batch.due_ms and not batch.keys]
-        stored = list(self.of_keys(key for batch in delayed for key in batch.ids.keys).values())
-        for start, count in united(Ids(tuple(run for batch in delayed for run in batch.ids.runs))).runs:
-            for (base,) in self._rows(
-                "SELECT place FROM batches WHERE first_id > ? AND first_id < ? AND first_id + count > ?",
-                (start - BATCH_TASKS_MAX, start + count, start),
-            ):
-                if (batch := self._batch(base)) is not None:
-                    stored.append(batch)
+        runs = tuple(run for batch in delayed for run in batch.ids.runs)
+        keys = tuple(key for batch in delayed for key in batch.ids.keys)
+        stored = list(self.with_any_of(united(Ids(runs, keys))))
         # The id alone proves nothing: somebody may have stored another task under it before it was given out.
         return {task[0] for task in _tasks(stored) & _tasks(delayed)} if stored else set()
 
+    def with_any_of(self, ids: Ids) -> Iterator[TaskBatch]:
+        """Yields the first task with each keyed id, and each row that has one of the numbers, once."""
+        yield from self.of_keys(ids.keys).values()
+        bases: set[int] = set()
+        for start, count in ids.runs:
+            rows = self._rows(
+                "SELECT place FROM batches WHERE first_id > ? AND first_id < ? AND first_id + count > ?",
+                (start - BATCH_TASKS_MAX, start + count, start),
+            )
+            bases.update(base for (base,) in rows)
+        for base in sorted(bases):
+            if (batch := self._read(base)) is not None:
+                yield batch
+
     def _batch(self, base: int) -> TaskBatch | None:
         if base not in self._decoded:
-            rows = self._rows("SELECT crc, message FROM batches WHERE place = ?", (base,))
-            self._decoded[base] = self._decode(*rows[0]) if rows else None
+            self._decoded[base] = self._read(base)
         return self._decoded[base]
+
+    def _read(self, base: int) -> TaskBatch | None:
+        rows = self._rows("SELECT crc, message FROM batches WHERE place = ?", (base,))
+        return self._decode(*rows[0]) if rows else None
 
 
 def _tasks(batches: Iterable[TaskBatch]) -> set[tuple[TaskId, str, bytes]]:

@@ -145,6 +145,12 @@ class TableLog:
         """Finds tasks until ``log_keep_ms`` after their end, and dead letters always."""
         return known_keys(batches, self._first_copies().of_keys(_keyed_ids(batches)).get)
 
+    def stored_under(self, ids: Ids) -> Iterator[TaskBatch]:
+        yield from self._first_copies().with_any_of(ids)
+        for parked in self.find_parked(Ids(ids.runs)):
+            with suppress(InvalidTask):  # the dead letter of a message that could not be decoded
+                yield decode_task(parked.message)
+
     def _first_copies(self) -> FirstCopies:
         def parked(key: bytes) -> TaskBatch | None:
             parked = self.find_parked(Ids(keys=(key,)))

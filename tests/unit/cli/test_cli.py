@@ -38,6 +38,7 @@ def asking(monkeypatch, capsys, tmp_path):
     """Run a command against fake nodes: (exit code, document on standard output, text on standard error)."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ONCEKEEPER_TOKEN", "t0ken")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
     def ask(*arguments, nodes=()):
         if nodes:
