@@ -25,6 +25,7 @@ from oncekeeper.cli.task_files import body_in
 from oncekeeper.cli.unfinished import Unfinished
 from oncekeeper.text import units
 from oncekeeper.text.cutting import cut
+from oncekeeper.text.lists import items_with_gaps, numbers_in
 from oncekeeper.text.text_files import BadText
 from oncekeeper.text.words import counted
 
@@ -90,7 +91,7 @@ def submit(
         "priority": priority,
         "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
         "due": due_text(delay, at),
-        "after": after or None,
+        "after": _awaited(after) if after else None,
         "if_fails": if_fails,
         "then": then,
     }
@@ -151,6 +152,15 @@ def due_text(delay: str | None, at: str | None, name: str = "at") -> str | None:
         field = name if error.field == "due" else error.field
         raise BadUsage(f"{field}: {error.rule}") from error
     return time_text(due_ms)
+
+
+def _awaited(words: list[str]) -> list[str]:
+    """Returns the items of ``--after``. A missing one stays as "", which is refused: the task would start early."""
+    try:
+        numbers_in(" ".join(words))
+    except ValueError as error:
+        raise BadUsage(f"after: {error}") from None
+    return [item for word in words for item in items_with_gaps(word)]
 
 
 def duration_ms(name: str, text: str) -> int:

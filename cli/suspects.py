@@ -140,9 +140,9 @@ def check(
     """Call the checks again, for tasks that wait for a person because their check could not tell."""
     if bool(ids) == all_of_them:
         raise BadUsage("name the tasks, or say --all")
+    wanted = task_ids_in(ids or [])
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
-    wanted = task_ids_in(ids or [])
     fences = _held_suspects(api) if all_of_them else _present_fences(api, wanted, outcomes)
     outcomes += _ask_of(api, "/v1/suspects/check", fences, CHECK_MAX, CHECK_S, by=by or user_name())
     open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)

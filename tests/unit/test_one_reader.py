@@ -126,16 +126,19 @@ def test_each_option_for_a_size_or_a_duration_takes_units(parameters):
     }
 
 
-def test_each_list_of_ids_is_read_by_the_same_rules(parameters, capsys, monkeypatch):
+def test_each_list_of_ids_is_read_by_the_same_rules(parameters, capsys, monkeypatch, tmp_path):
     """Only the shared reader knows that 1,115 may be one id or two."""
-    monkeypatch.setenv("ONCEKEEPER_CLUSTER", "http://127.0.0.1:1")  # no request is sent
-    monkeypatch.setenv("ONCEKEEPER_TOKEN", "t")
+    monkeypatch.setenv("ONCEKEEPER_CLUSTER", str(tmp_path))  # no cluster, so nothing can be sent
     needed = {
         "reschedule": ["--delay", "1h"],
         "close": ["--reason", "old"],
         "rule": ["--executed", "--reason", "seen"],
     }
-    commands = [words for words, each in parameters if each.name.endswith("ids")]
+    commands = [
+        words
+        for words, each in parameters
+        if each.name.endswith("ids") and not getattr(each, "is_flag", False)
+    ] + [("submit", "t.pay", "--after")]
     assert ("task", "cancel") in commands
     for words in commands:
         assert run([*words, "1,115", *needed.get(words[-1], ())]) == 2, words

@@ -87,6 +87,11 @@ def test_a_file_of_tasks_arrives_with_all_its_digits(node, tmp_path, save, text)
     assert {asked.token for asked in node.asked} == {"Bearer the-token"}
 
 
+def test_the_tasks_to_wait_for_may_be_a_list(node):
+    assert run(["submit", "t.pay", "--after", "17, 20-29\r", "--after", "5.with_children"]) == 0
+    assert json.loads(node.asked[-1].body)["after"] == ["17", "20-29", "5.with_children"]
+
+
 def test_a_body_keeps_its_digits(node):
     assert run(["submit", "t.pay", "--body", ' {"amount":\n 19.90} ']) == 0
     assert sent_bodies(node) == ['{"amount":19.90}']
