@@ -20,7 +20,7 @@ CORE: Final = {
     "mmh3": "5",
     "bitarray": "3",
     "msgspec": "0.19",
-    "google-crc32c": "1.6",
+    "google-crc32c": "1.9.1",
     "attrs": "23.1",
     "aiohttp": "3.14.1",
     "websockets": "15",
