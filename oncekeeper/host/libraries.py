@@ -19,7 +19,7 @@ CORE: Final = {
     "pysyncobj": "0.3.17",
     "mmh3": "5",
     "bitarray": "3",
-    "msgspec": "0.19",
+    "msgspec": "0.20",
     "google-crc32c": "1.9.1",
     "attrs": "23.1",
     "aiohttp": "3.14.1",
