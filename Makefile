@@ -100,7 +100,7 @@ celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of cha
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/chaos
 
-get-celery-source: $(STAMP)
+get-celery-source get-lowest: $(STAMP)
 get-%:
 	@PYTHON=$(PYTHON) tools/$@ >/dev/null
 
@@ -121,7 +121,7 @@ chaos: $(STAMP) get-toxiproxy ## the whole fault suite on three real nodes, with
 # tests/nightly/parts.py lists the parts. What has passed is remembered for the commit, in build/nightly.
 nightly: ## hours of long tests and searches; goes on where it stopped (PARTS='tests/kafka fuzz', PARTS=--list)
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka
+	@$(MAKE) -s -j 4 $(STAMP) $(PROGRAMS) get-compose get-haproxy get-oldest-kafka get-lowest get-sqlite
 	@$(BIN)/python -m tests.nightly $(PARTS)
 
 bench: $(STAMP) ## measures speed; run it when nothing else runs

@@ -37,6 +37,7 @@ MAYBE_STORED: Final = -2
 
 _CREDENTIALS: Final = struct.Struct("iII")  # struct ucred of unix(7)
 _NO_USER: Final = 65534  # stands for all users that have no number in our user namespace
+_UID_MAP: Final = Path("/proc/self/uid_map")
 
 
 class _SentBatch(TaskBatch, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -74,4 +75,11 @@ def is_trusted(connection: _socket.socket, directory: Path) -> bool:
     _, user, _ = _CREDENTIALS.unpack(
         connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     )
-    return user != _NO_USER and user in (0, os.geteuid(), directory.stat().st_uid)
+    if user == _NO_USER and not _all_users_have_numbers():
+        return False
+    return user in (0, os.geteuid(), directory.stat().st_uid)
+
+
+def _all_users_have_numbers() -> bool:
+    """True outside of user namespaces (user_namespaces(7)). There ``_NO_USER`` is just the user nobody."""
+    return _UID_MAP.read_text("ascii").split() == ["0", "0", str(2**32 - 1)]

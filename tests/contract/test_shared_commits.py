@@ -219,6 +219,17 @@ def test_a_program_gives_nothing_to_a_writer_of_another_user_or_release(shop):
     assert shop.orders() == Counter([1])
 
 
+@pytest.mark.parametrize(("users", "is_trusted"), [("0 0 4294967295\n", True), ("0 100000 65536\n", False)])
+def test_the_user_nobody_is_trusted_only_where_its_number_stands_for_nobody_else(
+    users, is_trusted, tmp_path, monkeypatch
+):
+    (tmp_path / "uid_map").write_text(users)
+    monkeypatch.setattr(protocol, "_UID_MAP", tmp_path / "uid_map")
+    monkeypatch.setattr(os, "geteuid", lambda: 65534)
+    peer = mock.Mock(getsockopt=lambda *_: protocol._CREDENTIALS.pack(1, 65534, 65534))
+    assert protocol.is_trusted(peer, tmp_path) is is_trusted
+
+
 async def test_one_node_starts_the_writer_on_demand_and_another_takes_over(shop, monkeypatch, caplog):
     monkeypatch.setattr(starter, "LISTEN_AGAIN_S", 0.01)
     monkeypatch.setattr(writer_link, "PAUSE_S", 0.0)
