@@ -4,6 +4,7 @@ the file again."""
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import zip_longest
@@ -12,18 +13,17 @@ from typing import IO, Any
 
 import msgspec
 
+from oncekeeper.cli.finding import is_task_id
 from oncekeeper.cli.output import BadUsage, note
 from oncekeeper.cli.sending import Batch, Placed, Sending, batches, wants_id
 from oncekeeper.cli.task_files import opened, tasks_in
-from oncekeeper.cli.unfinished import Unfinished, unfinished
+from oncekeeper.cli.unfinished import Unfinished, earlier_records, new_record
 from oncekeeper.message.envelope import BODY_BYTES_MAX
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.text_files import BadText
 
-FOREIGN_ID = (
-    'may belong to another task of the cluster. If it is the id of a row of yours, write it as text in "key" '
-    "instead. If this cluster gave out the file's ids for these tasks, add --keep-ids"
-)
+USE_KEY = 'If it is the id of a row of yours, write it as text in "key" instead'
+KEEP_IDS = "If this cluster gave out the file's ids for these tasks, add --keep-ids"
 
 
 class FileSubmit:
@@ -46,29 +46,58 @@ class FileSubmit:
 
     def send(self, sending: Sending, first_id: int | None) -> None:
         """Raises CliError."""
-        name = _digest([sending.api.name, self._typed, *self._digests[:1]]).hex()
-        with closing(unfinished(name) if self._wanting else Unfinished()) as record:
+        is_file = str(self._file) != "-" and self._file.is_file()
+        place = _digest(os.fsencode(self._file.resolve())).hex() if is_file else ""
+        beginning, address = _digest(self._digests[:1]).hex(), _digest(os.fsencode(sending.api.name))
+        with ExitStack() as stack:
+            found = [stack.enter_context(closing(each)) for each in earlier_records(place, beginning)]
+            found, cluster = [each for each in found if each.sent()], ""
             # One request is stored all or none anyway. But before we go on, the check tells which cluster this is.
-            if len(self._digests) > 1 or record.runs():
-                record.keep_only_for(sending.check((batch for _, batch in self._again()), first_id))
-            if first_id is None:
-                self._check_unchanged(record)
-            elif self._wanting and [start for start, _ in record.runs()[:1]] != [first_id]:
-                record.forget(0)
-                record.add_run(first_id, self._wanting)
+            if len(self._digests) > 1 or found:
+                cluster = sending.check((batch for _, batch in self._again()), first_id)
+            record = self._to_go_on_with(found, cluster, address, first_id)
+            if record is None:
+                record = new_record(place, beginning) if self._wanting else Unfinished()
+                stack.callback(record.close)
+                record.set_command(address, _digest(self._typed))
+                if first_id is not None and self._wanting:
+                    record.add_run(first_id, self._wanting, cluster)
             sending.store(self._again(), sending.allocate(self._wanting, record), record)
 
-    def _check_unchanged(self, record: Unfinished) -> None:
-        if not (sent := record.sent()):
-            return
+    def _to_go_on_with(
+        self, found: list[Unfinished], cluster: str, address: bytes, first_id: int | None
+    ) -> Unfinished | None:
+        """Returns None only if all interrupted submits were to other clusters. Raises BadUsage if none fits."""
+        refusal = ""
+        for record in found:
+            are_known = bool(cluster and record.cluster())
+            if are_known and cluster != record.cluster():
+                continue
+            if first_id is not None and first_id == record.runs()[0][0]:
+                return record
+            its_address, its_options = record.command()
+            if not are_known and its_address != address:
+                difference = "in a cluster that it named differently"
+            elif first_id is not None or its_options != _digest(self._typed):
+                difference = "with another handler or other options"
+            elif not (difference := self._change_since(record)):
+                note(f"going on with an earlier submit of these tasks, which was interrupted ({record.path})")
+                return record
+            refusal = (
+                f"{self._file}: an earlier submit of this file was interrupted, and may have stored tasks "
+                f"{difference}. Nothing was submitted. To go on, undo the change. To submit the whole file as new "
+                f"tasks, delete {record.path}"
+            )
+        if refusal:
+            raise BadUsage(refusal)
+        return None
+
+    def _change_since(self, record: Unfinished) -> str:
+        sent = record.sent()
         for before, (digest, batch) in zip(sent, self._again(), strict=False):
             if before != digest:
-                raise BadUsage(
-                    f"{self._file}: an earlier submit of this file was interrupted, and may have stored tasks that "
-                    f"have changed since, between {batch[0][0]} and {batch[-1][0]}. Nothing was submitted. To go "
-                    f"on, undo the change. To submit the whole file as new tasks, delete {record.path}"
-                )
-        note(f"going on with an earlier submit of these tasks, which was interrupted ({record.path})")
+                return f"that have changed since, between {batch[0][0]} and {batch[-1][0]}"
+        return "that are now missing at its end" if len(sent) > len(self._digests) else ""
 
     def _again(self) -> Iterator[tuple[bytes, Batch]]:
         """Yields each batch with its digest, and with the fields from the command line."""
@@ -92,10 +121,12 @@ class FileSubmit:
             return "handler is missing, here and as argument"
         if (size := len(task["body"])) > BODY_BYTES_MAX:
             return f"body: has {size} bytes, the most is {BODY_BYTES_MAX}: pass a reference instead"
+        if "id" in task and not is_task_id(task["id"]):
+            return f"id must be a text of decimal digits, or of k and 32 hexadecimal digits. {USE_KEY}"
         # Nobody can tell whether a program holds a number for a task that it has not submitted yet. An id that
         # begins with k is computed from a key, or random.
-        if "id" in task and not self._keeps_ids and not str(task["id"]).startswith("k"):
-            return f"id {quoted(task['id'])} {FOREIGN_ID}"
+        if "id" in task and not self._keeps_ids and not task["id"].startswith("k"):
+            return f"id {quoted(task['id'])} may belong to another task of the cluster. {USE_KEY}. {KEEP_IDS}"
         return ""
 
     @contextmanager

@@ -10,6 +10,7 @@ from typing import Any
 
 from oncekeeper.cli.api import Api
 from oncekeeper.cli.output import BadUsage, CliError
+from oncekeeper.dedup.ids import parse_id
 
 SEARCH_S = 10.0
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -74,6 +75,14 @@ def _pages(api: Api, limit: int, after: str | None, query: dict[str, object]) ->
         if limit <= 0 or page.get("next") in (None, after) or time.monotonic() > deadline:
             return
         after = page["next"]
+
+
+def is_task_id(given: object) -> bool:
+    try:
+        parse_id(given if isinstance(given, str) else "")
+    except ValueError:
+        return False
+    return True
 
 
 def task_named(api: Api, name: str) -> str:

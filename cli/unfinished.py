@@ -5,16 +5,20 @@ Each submit has a small SQLite file in the user's state folder. It has ids and d
 It is written before a request is sent, and deleted after the last answer: the same file may then be submitted again
 on purpose. While a command runs, it keeps the file locked, so that a second command with the same tasks is a
 submit of its own.
+
+The file's name has a digest of the task file's path, and one of its first tasks. Either is enough to find it.
 """
 
 from __future__ import annotations
 
+import secrets
 import sqlite3
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from oncekeeper.cli.output import CliError
+from oncekeeper.cli.output import CliError, note
 from oncekeeper.text.variables import variable
 
 _TABLES = """
@@ -22,6 +26,7 @@ _TABLES = """
     BEGIN EXCLUSIVE;
     CREATE TABLE IF NOT EXISTS runs (start INTEGER, count INTEGER, cluster TEXT);
     CREATE TABLE IF NOT EXISTS requests (number INTEGER PRIMARY KEY, digest BLOB);
+    CREATE TABLE IF NOT EXISTS command (address BLOB, options BLOB);
     PRAGMA user_version = 1;
     COMMIT;
 """
@@ -47,10 +52,17 @@ class Unfinished:
         """Returns the digests of the requests that may have been stored, in order."""
         return [digest for (digest,) in self._rows("SELECT digest FROM requests ORDER BY number")]
 
-    def keep_only_for(self, cluster: str) -> None:
-        """Forgets everything if another cluster gave out the ids: a new one in its place gives them to others."""
-        if cluster and self._rows("SELECT 1 FROM runs WHERE cluster NOT IN ('', ?)", cluster):
-            self.forget(0)
+    def cluster(self) -> str:
+        """Returns the id of the cluster that gave out the ids; "" if it is not known."""
+        return str(max((cluster for (cluster,) in self._rows("SELECT cluster FROM runs")), default=""))
+
+    def command(self) -> tuple[bytes, bytes]:
+        """Returns the digests of how the command has named the cluster, and of its options."""
+        address, options = self._rows("SELECT address, options FROM command")[0]
+        return address, options
+
+    def set_command(self, address: bytes, options: bytes) -> None:
+        self._rows("INSERT INTO command VALUES (?, ?)", address, options)
 
     def add_run(self, start: int, count: int, cluster: str = "") -> None:
         """``cluster``: the id of the cluster that gave out the ids; "" if it is not known."""
@@ -80,20 +92,37 @@ class Unfinished:
             raise CliError(f"{self.path}: {error}") from error
 
 
-def unfinished(name: str) -> Unfinished:
-    """Returns what is remembered under this name. Raises CliError if that is damaged."""
+def new_record(place: str, beginning: str) -> Unfinished:
+    """``place``, ``beginning``: digests of the task file's path ("" for a pipe), and of its first tasks."""
+    if folder := _folder():
+        with suppress(sqlite3.Error):
+            return Unfinished(folder / f"{place}-{beginning}-{secrets.token_hex(4)}.sqlite")
+    return Unfinished()
+
+
+def earlier_records(place: str, beginning: str) -> Iterator[Unfinished]:
+    """Opens the records that have this place or this beginning. Raises CliError if one is damaged."""
+    folder = _folder()
+    for path in sorted(folder.glob("*-*-*.sqlite")) if folder else ():
+        its_place, its_beginning, *_ = path.name.split("-")
+        if its_beginning != beginning and not (place and its_place == place):
+            continue
+        try:
+            yield Unfinished(path)
+        except sqlite3.Error as error:
+            if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
+                note("another command is submitting this file now; this one is a submit of its own")
+            elif path.exists() and path.stat().st_size:
+                raise CliError(
+                    f"{path}: {error}. It has the ids of an earlier submit of these tasks, which was interrupted. "
+                    "To submit all of them as new tasks, delete it"
+                ) from error
+
+
+def _folder() -> Path | None:
     try:
         folder = Path(variable("XDG_STATE_HOME") or Path.home() / ".local" / "state", "oncekeeper", "submits")
         folder.mkdir(0o700, parents=True, exist_ok=True)
     except (OSError, RuntimeError):  # containers often have no home that can be written to
-        return Unfinished()
-    path = folder / f"{name}.sqlite"
-    try:
-        return Unfinished(path)
-    except sqlite3.Error as error:
-        if error.sqlite_errorcode == sqlite3.SQLITE_BUSY or not path.exists() or not path.stat().st_size:
-            return Unfinished()
-        raise CliError(
-            f"{path}: {error}. It has the ids of an earlier submit of these tasks, which was interrupted. "
-            "To submit all of them as new tasks, delete it"
-        ) from error
+        return None
+    return folder

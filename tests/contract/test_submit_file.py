@@ -15,7 +15,7 @@ from oncekeeper.cli import sending
 from oncekeeper.cli.api import Api
 from oncekeeper.cli.output import CliError
 from oncekeeper.cli.program import run
-from oncekeeper.cli.unfinished import unfinished
+from oncekeeper.cli.unfinished import earlier_records, new_record
 from oncekeeper.dedup.ids import id_text, keyed_id
 from oncekeeper.log.port import UnknownAppend, Unsent
 from tests.support.http_node import TOKEN
@@ -37,9 +37,9 @@ def submit(node, call, tmp_path, monkeypatch, capsys):
         wrong = [at for at, body in enumerate(bodies) if isinstance(json.loads(body)["order"], str)]
         return (wrong[0], "order: expected int, got str") if wrong else None
 
-    async def submit_rows(rows, *options):
-        Path("f").write_text("".join(json.dumps(row) + "\n" for row in rows))
-        code = await asyncio.to_thread(run, ["submit", "shop.charge", "--file", "f", "--json", *options])
+    async def submit_rows(rows, *options, file="f"):
+        Path(file).write_text("".join(json.dumps(row) + "\n" for row in rows))
+        code = await asyncio.to_thread(run, ["submit", "shop.charge", "--file", file, "--json", *options])
         return code, json.loads(capsys.readouterr().out)
 
     node.validate = validate
@@ -80,10 +80,14 @@ def interrupt(monkeypatch, node, request, how):
 
 async def test_ids_of_a_table_take_no_ids_from_a_program(node, call, submit):
     await call.post("/v1/ids", {"count": 64})
-    for own in (str, int):
+    for own, said in (
+        (str, "'1' may belong to another task.*\"key\".*--keep-ids"),
+        (int, 'must be a text.*"key" instead; nothing'),
+        ("ord-{}".format, 'must be a text.*"key" instead; nothing'),
+    ):
         code, answer = await submit([row | {"id": own(row["body"]["order"])} for row in ROWS])
         assert (code, orders(node)) == (2, {})
-        assert re.match("f, line 1: id '1' may belong to another task.*\"key\".*--keep-ids", answer["error"])
+        assert re.match(f"f, line 1: id {said}", answer["error"])
 
 
 async def test_ids_that_were_given_out_for_a_file_name_the_same_tasks_only(node, call, submit):
@@ -154,17 +158,47 @@ async def test_only_the_part_that_was_not_sent_may_change_before_it_goes_on(node
     assert ((await submit(ROWS))[0], orders(node)) == (0, EACH_ONCE)
 
 
+async def test_it_goes_on_under_other_names_of_the_cluster_and_the_file(node, call, submit, monkeypatch):
+    interrupt(monkeypatch, node, 2, "unknown")
+    await submit(ROWS)
+    code, answer = await submit(ROWS, "--cluster", f"http://localhost:{call.port}", file="copy")
+    assert (code, answer["duplicates"], orders(node)) == (0, 6, EACH_ONCE)
+
+
+async def test_a_repeat_that_differs_is_refused_until_the_record_is_deleted(node, call, submit, monkeypatch):
+    interrupt(monkeypatch, node, 2, "unknown")
+    await submit(ROWS)
+    await call.post("/v1/ids", {"count": 8})
+    for rows, options, file, said in (
+        (ROWS, ["--ttr", "5s"], "f", "other options"),
+        (ROWS, ["--ttr", "5s"], "copy", "other options"),
+        (ROWS, ["--id", "9"], "f", "other options"),
+        (ROWS[1:], [], "f", "between line 1 and line 3"),
+        ([{"body": {"order": 0}}, *ROWS[1:]], [], str(Path("f").absolute()), "between line 1 and line 3"),
+        ([row | {"key": str(row)} for row in ROWS], [], "f", "between line 1 and line 3"),
+        (ROWS[:3], [], "f", "missing at its end"),
+    ):
+        code, answer = await submit(rows, *options, file=file)
+        assert (code, said in answer["error"], orders(node)) == (2, True, Counter(range(1, 7)))
+    assert (await submit(ROWS[6:], file="other"))[0] == 0
+    Path(answer["error"].rpartition(" delete ")[2]).unlink()
+    assert ((await submit(ROWS))[0], orders(node)) == (0, EACH_ONCE + EACH_ONCE)
+
+
 @pytest.mark.parametrize("count", [2, 8])
 async def test_the_ids_of_another_cluster_are_not_used(node, submit, monkeypatch, count):
     interrupt(monkeypatch, node, 1, "unknown")
     await submit(ROWS[:count])
+    first = node.identity
     monkeypatch.setattr(
         type(node), "identity", msgspec.structs.replace(node.identity, cluster_id="a-new-one")
     )
     assert (await submit(ROWS[:count]))[1]["ids"] == [str(count + 1 + at) for at in range(count)]
+    monkeypatch.setattr(type(node), "identity", first)
+    assert (await submit(ROWS[:count]))[1]["ids"][0] == "1", "the submit to the first cluster still goes on"
 
 
-async def test_with_a_node_that_cannot_check_the_corrected_file_goes_on(node, submit, monkeypatch):
+async def test_with_a_node_that_cannot_check_the_corrected_file_goes_on(node, call, submit, monkeypatch):
     post = Api.post_lines
     monkeypatch.setattr(
         Api, "post_lines", lambda api, path, lines: post(api, path.replace("check", "1"), lines)
@@ -172,18 +206,19 @@ async def test_with_a_node_that_cannot_check_the_corrected_file_goes_on(node, su
     code, answer = await submit([*ROWS[:7], {"body": {"order": "8"}}])
     assert code == 1
     assert re.match("f, line 8: body: .*6 tasks were stored before, up to the one in line 6", answer["error"])
+    code, answer = await submit(ROWS, "--cluster", f"http://localhost:{call.port}")
+    assert (code, "in a cluster that it named differently" in answer["error"]) == (2, True)
     assert ((await submit(ROWS))[0], orders(node)) == (0, EACH_ONCE)
 
 
-def test_two_commands_at_once_do_not_share_their_ids(tmp_path, monkeypatch):
+def test_two_commands_at_once_do_not_share_their_ids(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    first = unfinished("same")
+    first = new_record("a", "b")
     first.add_run(1, 8)
     first.add_request(0, b"digest")
-    second = unfinished("same")
-    assert (second.path, second.runs()) == (None, [])
-    second.close()
+    assert list(earlier_records("a", "b")) == []
+    assert "another command is submitting this file" in capsys.readouterr().err
     first.close()
     first.path.write_bytes(b"damaged" * 100)
     with pytest.raises(CliError, match="To submit all of them as new tasks, delete it"):
-        unfinished("same")
+        list(earlier_records("a", "b"))
