@@ -25,7 +25,7 @@ from oncekeeper.node.operations.before import Branch, tree_of
 from oncekeeper.node.operations.close import ClosedRow
 from oncekeeper.node.operations.limits_of_task import TaskLimit
 from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
-from oncekeeper.node.operations.readers import is_of_queues, is_open_to_submitters, shown_error
+from oncekeeper.node.operations.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
 from oncekeeper.node.operations.summary import shown_state, summary
 from oncekeeper.node.operations.task_facts import Facts, LogEntryRef, closing
@@ -167,11 +167,14 @@ async def get_task(
     facts = await gather(node, id)
     if role == WORKER and is_of_queues(facts, request[QUEUES]):
         return view(facts)
-    return for_submitter(view(facts), is_open=role != WORKER and is_open_to_submitters(node, facts))
+    whole = view(facts)
+    error = whole.error and error_for(node, role, request[QUEUES], facts, whole.error)
+    return for_submitter(whole, role != WORKER and is_open_to_submitters(node, facts), error)
 
 
-def for_submitter(whole: TaskAnswer, is_open: bool) -> TaskAnswer:
+def for_submitter(whole: TaskAnswer, is_open: bool, last_error: str | None = None) -> TaskAnswer:
     """Returns what a submitter's token may read. ``is_open``: it may read the arguments of this task.
+    ``last_error``: what it may read of ``whole.error``.
 
     Most ids can be guessed, so the token can ask about the tasks of all other submitters. It gets no arguments, and
     no texts that may quote them. The answer is built anew, so that a new field is not shown by mistake."""
@@ -180,7 +183,8 @@ def for_submitter(whole: TaskAnswer, is_open: bool) -> TaskAnswer:
         AttemptRow(
             attempt=row.attempt, fence=row.fence, node=row.node, claimed=row.claimed, started=row.started,
             ended=row.ended, ending=row.ending, result=row.result, error_class=row.error_class, cause=None,
-            error=row.error if has_errors else None, trace=row.trace if has_errors else None,
+            error=row.error if has_errors else last_error if row.error == whole.error else None,
+            trace=row.trace if has_errors else None,
         )
         for row in whole.attempts
     ]  # fmt: skip
@@ -192,6 +196,7 @@ def for_submitter(whole: TaskAnswer, is_open: bool) -> TaskAnswer:
         log=(), aside=None, attempts=attempts, events=[], progress=whole.progress,
         unreachable=whole.unreachable, running=whole.running, stale=whole.stale,
         closed=whole.closed and ClosedRow("", whole.closed.at, ""), merged_into=whole.merged_into,
+        error=last_error,
     )  # fmt: skip
 
 

@@ -6,13 +6,19 @@ often quotes them.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+import msgspec
+
 from oncekeeper.connection.discovery import WORKER
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.api import ApiError, NodeApi
+from oncekeeper.node.operations.hidden_arguments import without_argument_texts
 from oncekeeper.node.operations.lookup import gather
 from oncekeeper.node.operations.task_facts import Facts
 from oncekeeper.task_info import UNGUESSABLE, error_class
-from oncekeeper.worker.causes import BODY_BYTES_MAX, without_arguments
+from oncekeeper.worker.causes import BODY_BYTES_MAX
 
 WITHHELD = "this token may not read the text of its error"
 
@@ -38,13 +44,22 @@ async def shown_error(node: NodeApi, role: str, queues: frozenset[str], task_id:
         facts = await gather(node, task_id)
     except ApiError:  # it was forgotten a moment ago
         return WITHHELD
+    return error_for(node, role, queues, facts, error)
+
+
+def error_for(node: NodeApi, role: str, queues: frozenset[str], facts: Facts, error: str) -> str:
+    """Like ``shown_error``, for the roles ``submit`` and ``worker`` only."""
     ran = facts.lead or facts
+    kind = next((error_class(each.error, each.trace) for each in ran.attempts if each.error == error), None)
     if role == WORKER:
         if is_of_queues(facts, queues):
             return error
     elif facts.lead is None and is_open_to_submitters(node, facts):
         return error
     elif ran.batch is not None and len(ran.batch.bodies[0]) <= BODY_BYTES_MAX:
-        return without_arguments(error, ran.batch.bodies[0])
-    kind = next((error_class(each.error, each.trace) for each in ran.attempts if each.error == error), None)
+        name = f"{kind.rpartition('.')[2]}: " if kind else ""
+        name = name if error.startswith(name) else ""
+        with suppress(*UNDECODABLE):
+            arguments = msgspec.json.decode(ran.batch.bodies[0], type=dict[str, object])
+            return name + without_argument_texts(error.removeprefix(name), arguments)
     return f"{kind} ({WITHHELD})" if kind else WITHHELD

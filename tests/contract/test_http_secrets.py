@@ -162,6 +162,8 @@ async def test_each_role_learns_why_a_task_is_dead(
 ) -> None:
     dead = (await fill(node, call))["dead"]
     assert (await call.get(f"/v1/tasks/{dead}/result", token=TOKENS[role])).body["error"] == error
+    task = (await call.get(f"/v1/tasks/{dead}", token=TOKENS[role])).body
+    assert (task["error"], task["attempts"][-1]["error"]) == (error, error)
 
 
 async def test_a_body_is_validated_by_a_worker_of_the_tasks_own_queue(node: FakeNode, call: Caller) -> None:
