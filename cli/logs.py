@@ -13,7 +13,8 @@ from typing import Annotated, Any, BinaryIO
 import msgspec
 from typer import Option
 
-from oncekeeper.cli.api import directory_of, named_or_above
+from oncekeeper.cli.api import connect, directory_of, named_or_above
+from oncekeeper.cli.finding import is_task_id, task_named
 from oncekeeper.cli.options import DirOption
 from oncekeeper.cli.output import DONE, CliError, console, note, one_line, print_json, printable
 from oncekeeper.node.cluster.directory import open_cluster
@@ -30,7 +31,9 @@ Line = dict[str, Any]
 
 def logs(
     follow: Annotated[bool, Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
-    task: Annotated[str | None, Option(help="Only lines about the task with this id.")] = None,
+    task: Annotated[
+        str | None, Option(help="Only lines about the task with this id or key (key:4711).")
+    ] = None,
     lines: Annotated[int, Option("--lines", "-n", min=0, help="How many earlier lines.")] = 100,
     dir: DirOption = None,
     json: RawOption = False,
@@ -42,6 +45,9 @@ def logs(
         raise CliError(
             f"{cluster.dir} has no logs: its nodes were never started, or log to a service manager"
         )
+    if task is not None:
+        task = task.rstrip("\r\n")
+        task = task if is_task_id(task) else task_named(connect(cluster.dir), task)
     show = printer(json, names_nodes=len(files) > 1)
     rotated = [TailedLog(older(file.path, 1)) for file in files if _is_short(file.path)]
     earlier = deque((line for line in merged(rotated + files) if task in (None, line.get("task"))), lines)

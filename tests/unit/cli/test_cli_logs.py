@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from oncekeeper.cli import logs
 from oncekeeper.cli.dev import data_directory
 from oncekeeper.cli.logs import Printer, TailedLog, merged
 from oncekeeper.cli.output import CliError
-from oncekeeper.node.cluster.directory import create
+from oncekeeper.node.cluster.directory import create, open_cluster
 
 
 def line(second: int, text: str) -> str:
@@ -73,3 +74,18 @@ def test_dev_does_not_touch_the_data_of_a_cluster(tmp_path: Path) -> None:
 def test_a_line_about_a_task_without_a_handler_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     Printer(names_nodes=False).show({"task": "k17", "message": "is dead"})
     assert capsys.readouterr().out == "k17 is dead\n"
+
+
+def test_the_lines_of_a_task_are_found_by_its_id_and_by_its_key(tmp_path, monkeypatch, capsys) -> None:
+    create(tmp_path / "data", nodes=1, app="mini:app", app_dir=tmp_path, tls=False, http_tls=False)
+    cluster = open_cluster(tmp_path / "data")
+    path, task = cluster.node_dir(next(iter(cluster.here))) / "node.log", "k" + "1" * 32
+    path.parent.mkdir(exist_ok=True, parents=True)
+    path.write_text("".join(json.dumps({"task": each, "message": "ran"}) + "\n" for each in (task, "7")))
+    api = SimpleNamespace(get=lambda path, key, **_: {"tasks": [{"id": task}] * (key == "order-1")})
+    monkeypatch.setattr(logs, "connect", lambda directory: api)
+    for name in (task, "key:order-1"):
+        logs.logs(task=name, dir=str(cluster.dir))
+        assert capsys.readouterr().out == f"{task} ran\n"
+    with pytest.raises(CliError, match="found no task with the key 'order-2'"):
+        logs.logs(task="key:order-2", dir=str(cluster.dir))
