@@ -269,6 +269,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         unreachable=tuple(sorted(silent | away)),
         on_doubt=info.on_doubt if info is not None else "",
         is_pulled=info is not None and info.kind == "pulled",
+        expires_ms=info.expires_ms if info is not None else 0,
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_paused=batch is not None and node.ledger.paused(batch.queue),
         queue_unserved=batch is not None and batch.queue in unserved_queues(node, {batch.queue}),

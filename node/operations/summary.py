@@ -12,7 +12,7 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
-from oncekeeper.node.operations.task_facts import Facts, closing, lacks_check
+from oncekeeper.node.operations.task_facts import Facts, closing, expired_unpulled, lacks_check
 from oncekeeper.node.operations.why import OUT_OF_REACH, STUCK, because, by_whom, first_line, waits_for
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
@@ -238,7 +238,8 @@ def _waiting(facts: Facts) -> Iterator[str]:
         usual = "It starts when a program asks for it, and the tasks before it in the queue have started."
     else:
         usual = "It starts when a worker is free, and the tasks before it in the queue have started."
-    yield queue or (facts.value and facts.value.waits) or facts.limit or _stuck(facts) or usual
+    hindrance = queue or (facts.value and facts.value.waits) or facts.limit or _stuck(facts)
+    yield expired_unpulled(facts) or hindrance or usual
     since = _ago(facts, facts.submitted_ms)
     yield _failure(facts) or (since and f"It was submitted{since}.")
 

@@ -68,6 +68,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: tuple[str, ...] = ()  # nodes whose history is missing here
     on_doubt: str = ""  # the handler's policy, where it is known
     is_pulled: bool = False  # programs fetch the tasks of its handler
+    expires_ms: int = 0  # the handler's ``expires``, as a duration
     runs_apart: bool = False  # it was in a shared process that died
     queue_paused: bool = False
     queue_unserved: bool = False
@@ -94,6 +95,15 @@ def lead_of(facts: Facts) -> TaskId | None:
 
 def with_lead(facts: Facts, lead: Facts) -> Facts:
     return msgspec.structs.replace(facts, state=lead.state, lead=lead)
+
+
+def expired_unpulled(facts: Facts) -> str:
+    """Returns two sentences if a pulled task has expired but still waits, else "". Only a claim cancels it."""
+    since_ms = max(facts.submitted_ms, facts.due_ms, facts.batch.due_ms if facts.batch else 0)
+    is_late = facts.expires_ms and 0 < since_ms < facts.now_ms - facts.expires_ms
+    if not (facts.is_pulled and facts.state == "waiting" and is_late):
+        return ""
+    return "It has expired, and will not start. It is cancelled when a program asks for it."
 
 
 def lacks_check(facts: Facts) -> bool:

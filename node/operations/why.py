@@ -20,6 +20,7 @@ from oncekeeper.node.operations.task_facts import (
     Awaited,
     Facts,
     closing,
+    expired_unpulled,
     lacks_check,
 )
 from oncekeeper.raft.ledger.ledger import TaskState
@@ -329,7 +330,7 @@ def _now(facts: Facts) -> Iterable[str]:
             freed = _FREED.get(now.why, "")
             ready = "It waits for a node to claim it."
             if facts.is_pulled:
-                ready = "It starts only when a program asks its node for it."
+                ready = expired_unpulled(facts) or "It starts only when a program asks its node for it."
             if not (paused or facts.now or facts.unreachable) and any(
                 not place.passed for place in facts.places
             ):

@@ -10,6 +10,7 @@ import pytest
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
+from oncekeeper.node.operations.summary import summary
 from oncekeeper.node.operations.task_facts import Facts, LogEntryRef
 from oncekeeper.node.operations.why import story
 from oncekeeper.raft.ledger.ledger import TaskState
@@ -289,6 +290,20 @@ def test_a_claimed_task_is_not_said_to_wait_for_a_claim() -> None:
 def test_a_pulled_task_is_said_to_need_a_program() -> None:
     told = story(facts("waiting", TaskState("new", attempt=1), is_pulled=True))
     assert told[-1] == "It starts only when a program asks its node for it."
+
+
+def test_a_pulled_task_that_has_expired_is_not_said_to_start() -> None:
+    times = {"submitted_ms": 1000, "now_ms": 9000}
+    for expires_ms, due_ms, has_expired in (
+        (5000, 0, True),
+        (5000, 6000, False),
+        (8000, 0, False),
+        (0, 0, False),
+    ):
+        task = facts("waiting", TaskState("new", attempt=1), is_pulled=True)
+        task = msgspec.structs.replace(task, expires_ms=expires_ms, due_ms=due_ms, **times)
+        for told in (" ".join(story(task)), " ".join(summary(task))):
+            assert ("It has expired" in told, "It starts" in told) == (has_expired, not has_expired)
 
 
 def test_attempts_whose_records_were_lost_with_their_node_are_told() -> None:
