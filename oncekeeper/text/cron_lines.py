@@ -51,11 +51,13 @@ def plain_line(typed: str) -> str:
     line = _SHORTHANDS.get(typed.strip().lower(), typed)
     # Word processors make a long dash of a hyphen. No field begins or ends with a comma or a hyphen.
     fields = re.sub(r"(?<=\w)\s*([,-])\s*(?=\w)", r"\1", line.replace("\u2013", "-")).split()
-    if any(field.strip(",-/") != field for field in fields):
+    if fields and fields[0].upper().startswith(("CRON_TZ=", "TZ=")):
+        raise ValueError("must be a cron line of five fields: give the time zone with --tz, or as tz")
+    if any(field.strip(",-/") != field for field in fields[: len(FIELDS)]):
         raise ValueError(
             "must be a cron line of five fields: one begins or ends with a comma, hyphen or slash"
         )
-    if len(fields) in (6, 7):
+    if len(fields) > len(FIELDS):
         raise ValueError(
             "must be a cron line of five fields: leave out seconds at its beginning, and a year or a command at "
             "its end. For seconds, use an interval such as every 10s"

@@ -26,6 +26,7 @@ _MISTAKES = (
     (r"[T ]\d\d?[.,H-]\d\d|[T ]\d\d:\d\d[.,]\d", "write colons between hours, minutes and seconds"),
     (r"^[\d-]{10} ?([+-]\d\d:?\d\d|Z|UTC)$", "a zone needs a time of day before it"),
     (r"\d ?[AP]\.?M\b", "write the hour from 00 to 23, without AM or PM"),
+    (r"^[\d-]{8,10},?[T _]\d:\d\d", "write the hour with two digits, as in 09:00"),
     (r":\d\d(\.\d+)? \d\d:?\d\d$", "the zone has no sign; in a URL, write + as %2B"),
     (r":\d\d(\.\d+)? ?[A-Z]{3}", "write the zone as Z, UTC, or an offset such as +01:00"),
     (r"^\d\d?[./-]\d\d?[./-]\d", "write the year first, then month and day"),

@@ -94,6 +94,7 @@ def test_a_clear_time_is_taken_as_programs_print_it(text):
         ("2026-12-24T18:00:00 01:00", "%2B"),
         ("2026-12-24 06:00 pm", "without AM or PM"),
         ("2026-12-24 18:00 CET", "an offset such as"),
+        ("2027-01-05 9:00 UTC", "hour with two digits"),
         ("01/02/2026", "year first"),
         ("2026-02-30", "day"),
     ],
