@@ -153,6 +153,10 @@ def check(
             if open_ones
             else document
         )
+    elif not outcomes:
+        note(
+            "no task waits for a person; `oncekeeper suspect list` shows those whose check is still being asked"
+        )
     else:
         for each in outcomes:
             print(one_line(f"{each['id']}: {_outcome_text(each['outcome'])}"))

@@ -24,6 +24,7 @@ from oncekeeper.errors import (
     AlreadyExecuted,
     CommitUnknown,
     InDoubt,
+    Interruption,
     InvalidHandler,
     InvalidTask,
     SecondTransaction,
@@ -288,7 +289,7 @@ class AttemptRunner:
 
         A task that has failed counts as one without an effect, so it could expire or be cancelled. Therefore only
         a handler that asks for it is tried again after its commit."""
-        if issubclass(type(error), (TimeIsUp, asyncio.CancelledError, SecondTransaction)):
+        if issubclass(type(error), (Interruption, asyncio.CancelledError, SecondTransaction)):
             return False
         ended = ended_by(error, self._handler.is_final)
         if ended is not Ended.RAISED:

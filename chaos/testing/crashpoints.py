@@ -17,11 +17,14 @@ from __future__ import annotations
 
 import inspect
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from types import ModuleType
 from typing import Any
+
+from msgspec.structs import replace
 
 from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
@@ -142,6 +145,7 @@ class _Walked:
         self._own = own
         self._in_process = in_process
         self._runs = 0
+        self._scheduled_ms = 0 if handler.schedule is None else int(time.time()) // 60 * 60_000
         self._notes: list[Note] = []  # what was submitted since the last call of setup
         self._whole: Counter[str] = Counter()  # the tasks that a complete run submits
 
@@ -244,7 +248,7 @@ class _Walked:
         """Does what the cluster does after the crash, in another process: asks the check, and runs the handler
         again if the check says False. Returns the answer, the check's error, and the error of the second run."""
         has_check = self._handler.on_doubt == "check"
-        next_attempt = CurrentTask(task.id, task.handler, task.fence + 1, task.attempt + 1, task.queue)
+        next_attempt = replace(task, fence=task.fence + 1, attempt=task.attempt + 1)
 
         def work(note: Callable[[object], None]) -> None:
             if has_check:
@@ -284,7 +288,7 @@ class _Walked:
             raise CrashPointsError(f"{self._handler.name}: before run {self._runs} {error}") from None
         # Use a random id. Otherwise marks of an earlier test in the same database would count for this task.
         task = CurrentTask(os.urandom(16), self._handler.name, self._runs * 2, 1, self._handler.queue)
-        return values, task
+        return values, replace(task, scheduled_ms=self._scheduled_ms)
 
     def _submitted(self) -> Counter[str]:
         """Returns how many tasks each handler has got since ``setup``. Call it after the effect was measured,

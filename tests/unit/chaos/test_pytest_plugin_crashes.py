@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from oncekeeper import App, InvalidHandler, checks
+from oncekeeper import App, InvalidHandler, checks, current_task
 from oncekeeper.chaos.testing import CrashPoints, CrashReport
 from oncekeeper.chaos.testing.crashpoints import CrashPointsError
 from oncekeeper.chaos.testing.steps import Place, some_of
@@ -146,6 +146,44 @@ def test_what_was_written_to_a_buffer_dies_with_the_process(home: Path) -> None:
 
 
 # --- ready-made checks ----------------------------------------------------------------------------------------
+
+
+def test_a_scheduled_handler_has_one_scheduled_time_in_all_runs() -> None:
+    reports: set[object] = set()
+
+    @App("scheduled").task(on_doubt="rerun", schedule="0 9 * * *")
+    def daily() -> None:
+        reports.add(current_task().scheduled_at.isoformat())
+
+    assert not crash_points(
+        daily, {}, effects=lambda: len(reports), setup=reports.clear, in_process=True
+    ).lies
+
+
+@pytest.mark.parametrize("node", [False, True], ids=["worker", "node"])
+def test_a_crash_after_the_commit_is_a_crash_that_the_check_decides(
+    oncekeeper_cluster, tmp_path, node
+) -> None:
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE payments (cents INTEGER)")
+    shop = App("sql")
+
+    @shop.task(on_doubt=checks.sql(engine))
+    def charge() -> None:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("INSERT INTO payments VALUES (5)")
+        print("committed")
+
+    oncekeeper_cluster.use(shop)
+    oncekeeper_cluster.crash(charge, "print", node=node)
+    handle = charge.submit()
+    oncekeeper_cluster.run_until_idle()
+    story = " ".join(oncekeeper_cluster.why(handle))
+    assert ("check" in story, "raised after" in story) == (True, False), story
+    assert all(oncekeeper_cluster.nodes.values()) is not node
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT cents FROM payments").all() == [(5,)]
 
 
 def test_checks_sql_tells_the_truth_before_in_and_after_the_commit(home: Path) -> None:

@@ -28,6 +28,7 @@ def upgrade() -> None:
         sa.Column("fence", sa.BigInteger(), nullable=False),
         sa.Column("at", sa.DateTime(timezone=True), nullable=False),
         sa.Column("partial", sa.Boolean(), nullable=False),
+        if_not_exists=True,  # a node may have made it
     )
     op.create_table(
         "oncekeeper_outbox",
@@ -42,6 +43,7 @@ def upgrade() -> None:
         sa.Column("then", sa.String(length=20), nullable=False),
         sa.Column("traceparent", sa.String(length=100), nullable=False),
         sa.Column("refused", sa.Text(), nullable=True),
+        if_not_exists=True,
     )
 
 
