@@ -8,11 +8,12 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 STAMP := $(VENV)/.installed
-# A suite's tests run on a process for each core. Tests of real nodes and brokers mostly wait, so they have two for each.
+# A suite's tests run on a process for each core. Tests of real nodes and brokers often wait, so they have one more.
+# With still more, nodes get so little processor time that they lose their leases.
 # tests/conftest.py says what stays together. One test by itself: .venv/bin/python -m pytest tests/…
 CORES := $(shell nproc)
 SIDE_BY_SIDE := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) : 8)))
-WAITING := -n $(shell echo $$(($(CORES) < 4 ? 2 * $(CORES) : 8)))
+WAITING := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
 # Python may keep what it has compiled, also in containers that forbid it. Tests start some thousand processes, and each
 # would spend most of its first second on compiling our modules.
 export PYTHONDONTWRITEBYTECODE :=
@@ -35,13 +36,13 @@ help: ## lists these commands
 demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: on a Kafka broker
 	$(BIN)/oncekeeper demo $(if $(LOG),--log $(LOG))
 
-# No clock matters to the simulation, so it takes what the tests leave: real nodes and brokers often wait.
+# No clock matters to the simulation and the properties, so they take what the tests leave: real nodes and brokers often wait.
 # For this, `nice` is not enough: Linux first shares the processors among sessions (autogroup), and each node has its own.
 test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 	@tools/check-machine $(PYTHON)
 	@$(MAKE) -j 4 --no-print-directory $(PROGRAMS) ruff mypy docs
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
-	  $(MAKE) -s simulate simulation-tests > build/beside.txt 2>&1 & beside=$$!; \
+	  $(MAKE) -s simulate timeless > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
 	$(MAKE) --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
 	wait $$beside; result=$$?; cat build/beside.txt; exit $$result
@@ -49,14 +50,14 @@ test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 OF_SIMULATION := tests/chaos/test_simulation.py
 .PHONY: quick real
 quick: $(STAMP)
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/property tests/contract
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/contract
 real: $(STAMP)
 	$(BIN)/python -m pytest -q $(WAITING) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
 
 # They may wait for a processor for minutes, so they have no time limit.
-.PHONY: simulation-tests
-simulation-tests: $(STAMP)
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --timeout=0 $(OF_SIMULATION)
+.PHONY: timeless
+timeless: $(STAMP)
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --timeout=0 $(OF_SIMULATION) tests/property
 
 .PHONY: ruff mypy
 lint: ruff mypy ## ruff, and mypy --strict
@@ -79,7 +80,7 @@ unit property contract cluster: $(STAMP)
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/$@
 
 kafka-tests: $(STAMP) get-kafka get-toxiproxy ## real Kafka brokers, fetched once
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/kafka
+	$(BIN)/python -m pytest -q tests/kafka
 
 ON_POSTGRES := $(patsubst %,tests/contract/test_%.py,log_postgresql history history_shipper http_history outbox owned_sql \
   checks_sql_postgres)
@@ -98,7 +99,7 @@ celery-canvas: $(STAMP) get-celery-source get-redis ## Celery's own tests of cha
 	$(BIN)/python -m tests.celery_canvas both
 
 smoke: $(STAMP) get-toxiproxy ## the short set of the fault suite on real nodes, and the tests of its checkers
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) tests/chaos
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" tests/chaos/test_scenarios_smoke.py tests/chaos/test_checkers.py
 
 get-celery-source get-lowest: $(STAMP)
 get-%:

@@ -1,8 +1,8 @@
 """Where the Makefile runs a suite on several processes: which tests stay together, and which go first.
 
 Tests of a file that share something (a cluster, made once) follow each other on one process, and so do all tests of
-brokers that are killed. Every other test goes wherever there is room, the slow ones first: else the last one would
-be waited for alone.
+Kafka: each process would start brokers of its own. Every other test goes wherever there is room, the slow ones
+first: else the last one would be waited for alone.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @functools.cache
 def stays_with(file: str) -> str:
     """Returns a name that is the same for all tests that stay together; empty if each test goes its own way."""
-    text = (ROOT / file).read_text("utf-8")
-    return "brokers that are killed" if "mortal_kafka" in text else file if SHARES.search(text) else ""
+    if file.startswith("tests/kafka/"):
+        return "brokers"
+    return file if SHARES.search((ROOT / file).read_text("utf-8")) else ""
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -13,17 +13,18 @@ from tests.applications.shown import SIMPLEST
 from tests.applications.stage import ROUND_S_MAX, play
 from tests.support.postgres import running_postgres
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.slow
 @pytest.mark.timeout(ROUND_S_MAX + 120)
 @pytest.mark.parametrize(
     ("world", "seeds", "searches"),
     [
-        ("kills", range(80, 100), SIMPLEST),
-        pytest.param("kills", range(100, 160), SIMPLEST, marks=pytest.mark.nightly),
-        pytest.param("no-outbox", range(40), SIMPLEST, marks=pytest.mark.nightly),
-        pytest.param("remote", range(40), SIMPLEST, marks=pytest.mark.nightly),
-        pytest.param("remote-kills", range(80, 140), SIMPLEST, marks=pytest.mark.nightly),
+        ("kills", range(80, 140), SIMPLEST),
+        ("no-outbox", range(40), SIMPLEST),
+        ("remote", range(40), SIMPLEST),
+        ("remote-kills", range(80, 140), SIMPLEST),
     ],
 )
 def test_drawn_applications_have_the_effects_that_the_model_expects(

@@ -52,7 +52,7 @@ def test_the_page_of_faults_has_every_number_once_and_every_scenario() -> None:
     assert numbers == list(range(1, len(numbers) + 1))
     assert set(re.findall(r"`([a-z]+(?:-[a-z]+)+|bridge|poison)`", page)) == set(CATALOG)
     in_bold = set(re.findall(r"\*\*`([a-z-]+)`\*\*", page))
-    assert in_bold == {each.name for each in chosen("smoke")}, "those that `make test` plays"
+    assert in_bold == {each.name for each in chosen("smoke")}, "those of `oncekeeper chaos run smoke`"
 
 
 def test_an_unknown_scenario_is_refused_with_the_nearest_name(tmp_path: Path) -> None:

@@ -23,7 +23,14 @@ from oncekeeper.dedup.ids import id_text
 ROOT = Path(__file__).resolve().parents[2]
 CRASHES = [each for each in scenarios_in(crashes) if each.smoke]
 OTHERS = [each for each in chosen("smoke") if each not in CRASHES]
-RUNS = [in_a_row("links-disks-and-handlers", OTHERS), in_a_row("crashes", CRASHES)]
+EACH_KIND = [
+    chosen(name)[0] for name in ("leader-isolated", "leader-killed", "killed-around-effect", "all-killed")
+]
+RUNS = [
+    in_a_row("one-of-each-kind", EACH_KIND),
+    pytest.param(in_a_row("links-disks-and-handlers", OTHERS), marks=pytest.mark.nightly),
+    pytest.param(in_a_row("crashes", CRASHES), marks=pytest.mark.nightly),
+]
 
 
 @pytest.fixture(scope="session", autouse=True)

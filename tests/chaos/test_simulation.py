@@ -102,7 +102,13 @@ def told(seed: int, options: RunOptions | None = None) -> str:
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 
 
-@pytest.mark.parametrize("name", sorted(BY_NAME.keys() - COSTLY))
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.nightly if FIRST.get(name) else ())
+        for name in sorted(BY_NAME.keys() - COSTLY)
+    ],
+)
 def test_a_planted_bug_is_found_and_without_it_nothing_is_wrong(name: str):
     first = FIRST.get(name, 0)
     found = find_plant(name, range(first, first + SEARCHED), RunOptions())

@@ -7,6 +7,8 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import oncekeeper, write_app
@@ -43,6 +45,7 @@ def node_ends_with(cluster, code):
     return ran.stderr.splitlines()
 
 
+@pytest.mark.nightly
 def test_data_of_another_cluster_is_refused_in_one_line_that_names_the_file(tmp_path):
     write_app(tmp_path)
     oncekeeper(tmp_path, "cluster", "up", "--app", "mini:app", "--nodes", "1", "--detach", "--dir", "theirs")

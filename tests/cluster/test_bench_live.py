@@ -98,6 +98,7 @@ def test_an_effect_that_comes_again_after_its_run_is_found(traffic, tmp_path):
         traffic.check_total()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "cases",
     [("rest", "keys", "http"), pytest.param(tuple(CASES), marks=pytest.mark.nightly)],

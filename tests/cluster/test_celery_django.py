@@ -122,11 +122,12 @@ import django
 django.setup()
 from mysite.tasks import add, charge
 
+pytestmark = pytest.mark.nightly
+
 print((charge.si(7) | add.si(1, 2)).delay().get(timeout=60))
 """
 
 
-@pytest.mark.nightly
 def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_path: Path) -> None:
     setting, task, _per_customer, _own_api = examples("start/from-celery.md", "python")
     (commands,) = examples("start/from-celery.md", "console")
@@ -159,7 +160,6 @@ def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_pat
             python("-m", "oncekeeper", "cluster", "down", "--timeout", "5")
 
 
-@pytest.mark.nightly
 def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> None:
     with running(tmp_path, 1) as site:
         site.step("wrong_row")
@@ -168,13 +168,11 @@ def test_a_wrong_row_is_one_dead_letter_and_stops_no_other(tmp_path: Path) -> No
         assert "periodic task 'wrong'" in json.dumps(site.cluster.client.handle(dead["id"]).why())
 
 
-@pytest.mark.nightly
 def test_the_projects_eager_and_patched_tests_need_no_cluster(site: Site, tmp_path: Path) -> None:
     words = ("-m", "django", "test", "mysite.tests", "--settings", "mysite.settings")
     assert "Found 2 test(s)" in site.python(*words, ONCEKEEPER_CLUSTER=str(tmp_path / "none"))
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) -> None:
     with running(tmp_path, 3, SITE_POOL=pool) as site:
@@ -184,7 +182,6 @@ def test_a_burst_leaves_connections_for_the_web_site(tmp_path: Path, pool: str) 
         assert found["connections"] <= 3 * (min(os.cpu_count() or 1, 8) + 4)
 
 
-@pytest.mark.nightly
 @both_places
 def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path, is_remote: bool) -> None:
     with running(tmp_path, 3, is_remote) as site:
@@ -201,7 +198,6 @@ def test_each_run_of_a_row_is_sent_once_while_leaders_are_killed(tmp_path: Path,
         assert set(site.notes("once").values()) == {1}
 
 
-@pytest.mark.nightly
 @both_places
 def test_each_time_of_beat_schedule_is_sent_once_while_leaders_are_killed(
     tmp_path: Path, is_remote: bool
@@ -229,7 +225,6 @@ def without_effect(site: Site, beginning: str) -> Counter[str]:
     return Counter(text for text in texts if text.startswith(beginning))
 
 
-@pytest.mark.nightly
 @both_places
 def test_chords_with_results_in_the_database_end_once_while_leaders_are_killed(
     tmp_path: Path, is_remote: bool

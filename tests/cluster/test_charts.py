@@ -7,8 +7,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.message.times import wall_ms
@@ -18,6 +16,8 @@ APP = """
 import time
 from pathlib import Path
 from oncekeeper import App, current_task
+
+pytestmark = pytest.mark.nightly
 
 app = App("mill", on_doubt="hold", retries=1, retry_delay="10ms")
 
@@ -91,7 +91,6 @@ def test_the_sums_of_all_nodes_agree_with_the_effects_across_a_restart(tmp_path:
         assert 0 < slow["wait_ms_mean"] <= slow["wait_ms_max"] < wall_ms() - began_ms
 
 
-@pytest.mark.nightly
 def test_the_bench_reads_a_whole_week_from_every_node(tmp_path: Path) -> None:
     week, *costs = (row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "charts")["rows"])
     assert (week["total"]["executed"], week["unreachable"]) == (3 * 50 * 167 * 36_000, [])

@@ -190,6 +190,7 @@ def test_a_long_body_is_fetched_only_if_a_person_asks_for_it(browser: Browse, is
         expect(page.get_by_text("all of it")).to_be_visible(timeout=PATIENCE_MS)
 
 
+@pytest.mark.nightly
 def test_failures_of_one_cause_are_retried_together_and_the_page_may_be_closed_meanwhile(
     directory: Path, browser: Browse
 ) -> None:
@@ -249,6 +250,7 @@ def test_a_person_signs_in_with_a_key_until_an_admin_takes_it_away(directory: Pa
     assert [each for each in complaints if "401" not in each] == []
 
 
+@pytest.mark.nightly
 def test_who_opens_a_used_link_again_stays_signed_in(directory: Path, browser: Browse) -> None:
     link = oncekeeper(directory, "console", "--for", "ann")["link"]
     with browser([]) as page:
@@ -259,6 +261,7 @@ def test_who_opens_a_used_link_again_stays_signed_in(directory: Path, browser: B
         expect(page.get_by_text("live", exact=True)).to_be_visible()
 
 
+@pytest.mark.nightly
 def test_a_link_signs_in_also_in_a_tab_that_has_signed_out(directory: Path, browser: Browse) -> None:
     with browser([]) as page:
         for _ in range(2):
@@ -268,6 +271,7 @@ def test_a_link_signs_in_also_in_a_tab_that_has_signed_out(directory: Path, brow
             expect(page.get_by_text("You have signed out.")).to_be_visible()
 
 
+@pytest.mark.nightly
 def test_a_selection_stays_while_tasks_arrive_and_a_colleague_sees_the_same_view(
     directory: Path, browser: Browse
 ) -> None:
@@ -302,6 +306,7 @@ def test_a_selection_stays_while_tasks_arrive_and_a_colleague_sees_the_same_view
     assert complaints == []
 
 
+@pytest.mark.nightly
 def test_without_a_quorum_people_can_look_and_each_button_says_why_it_does_nothing(browser: Browse) -> None:
     complaints: list[str] = []
     mail = {"queue": "mail", "paused": False, "handlers": ["shop.send"], "waiting": 9, "running": 0}
@@ -333,6 +338,7 @@ def test_without_a_quorum_people_can_look_and_each_button_says_why_it_does_nothi
         expect(page.get_by_role("status")).to_contain_text("It is unknown whether this happened")
 
 
+@pytest.mark.nightly
 def test_a_search_goes_on_by_itself_and_shows_the_tasks_of_a_value_in_their_order(browser: Browse) -> None:
     ids = ["4", "3", "2", "k" + "0123456789abcdef" * 2]
     row = {
@@ -385,6 +391,7 @@ def test_a_nodes_error_an_estimate_and_a_rounded_age_are_shown_as_what_they_are(
         expect(page.get_by_role("alert")).to_have_text(said, timeout=PATIENCE_MS)
 
 
+@pytest.mark.nightly
 def test_below_the_path_of_a_proxy_the_page_finds_all_that_it_needs(browser: Browse) -> None:
     complaints: list[str] = []
     (port,) = free_ports(1)

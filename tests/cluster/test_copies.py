@@ -13,6 +13,8 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
 from tests.support.real_cluster import RealCluster
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[RealCluster]:
@@ -48,7 +50,6 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     cluster.check(open_suspects=True, troubled=("n1",))
 
 
-@pytest.mark.nightly
 def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_path: Path) -> None:
     """The backup chapter of docs/operate/backup.md."""
     data, backup = cluster.cluster.dir, tmp_path / "backup"

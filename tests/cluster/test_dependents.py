@@ -11,6 +11,8 @@ from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url
 
+pytestmark = pytest.mark.nightly
+
 
 def test_dependents_and_submits_of_handlers_survive_kills_on_the_embedded_log(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
@@ -20,7 +22,6 @@ def test_dependents_and_submits_of_handlers_survive_kills_on_the_embedded_log(tm
         kill_a_handler_that_submits(cluster)
 
 
-@pytest.mark.nightly
 def test_dependents_and_submits_of_handlers_survive_kills_on_postgresql(tmp_path: Path) -> None:
     with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1) as cluster:
         cluster.start()

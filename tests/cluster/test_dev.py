@@ -87,6 +87,7 @@ def index(page: int) -> None: ...
 """
 
 
+@pytest.mark.nightly
 def test_tasks_that_are_merged_or_wait_behind_a_dead_letter_have_a_line(dev: Dev) -> None:
     dev.said("is ready")
     (dev.folder / "mini.py").write_text(APP + WITH_VALUES)
@@ -117,6 +118,7 @@ def test_a_change_ends_a_start_that_hangs(dev: Dev) -> None:
     assert dev.add() == 2
 
 
+@pytest.mark.nightly
 def test_a_node_that_died_starts_again(dev: Dev) -> None:
     dev.said("is ready")
     (node,) = oncekeeper(dev.folder, "nodes")["nodes"]

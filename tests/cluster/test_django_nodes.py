@@ -56,7 +56,9 @@ print(app.handle(handle.id).result(60), app.handle(notify.options(delay="1d").su
 """
 
 
-@pytest.mark.parametrize("is_remote", [False, True], ids=["nodes", "remote"])
+@pytest.mark.parametrize(
+    "is_remote", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["nodes", "remote"]
+)
 def test_a_node_runs_what_was_submitted_before_there_was_a_cluster(tmp_path: Path, is_remote: bool) -> None:
     project = DjangoProject.of_site(tmp_path)
     project.script(

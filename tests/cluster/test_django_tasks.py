@@ -76,6 +76,7 @@ class Site:
             self.run("-m", "oncekeeper", "cluster", "down", "--timeout", "5")
 
 
+@pytest.mark.nightly
 def test_the_backport_works_on_a_node_and_in_tests(tmp_path: Path) -> None:
     site = Site(tmp_path / "site", sys.executable, "django_tasks")
     assert site.passed("manage.py", "test") == 22

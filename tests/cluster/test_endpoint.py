@@ -98,6 +98,7 @@ def in_java(folder: Path) -> list[str | Path]:
     return [find_java(), "-XX:TieredStopAtLevel=1", "-cp", jars, EXAMPLE / "Server.java"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("program", [in_go, in_java])
 def test_servers_in_other_languages_answer_alike(
     program: Callable[[Path], list[str | Path]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,8 @@ import pytest
 
 from tests.support.cli_shop import oncekeeper
 
+pytestmark = pytest.mark.nightly
+
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "worker"
 LETTERS = 300
 

@@ -13,6 +13,8 @@ from tests.support.cli_shop import oncekeeper
 APP = """
 from oncekeeper import App
 
+pytestmark = pytest.mark.nightly
+
 app = App("post")
 
 

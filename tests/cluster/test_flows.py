@@ -17,6 +17,8 @@ from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import PostgresCluster, log_url
 
+pytestmark = pytest.mark.nightly
+
 
 def start(cluster: RealCluster) -> None:
     make_tables(cluster.home)
@@ -31,7 +33,6 @@ def test_a_failure_deep_in_a_flow_holds_back_its_dependents_and_is_named(tmp_pat
         wait_behind_a_merge(cluster)
 
 
-@pytest.mark.nightly
 def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1, app=APP) as cluster:
         start(cluster)
@@ -39,7 +40,6 @@ def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Pat
         kill_during_flows(cluster, 90, kills=3)
 
 
-@pytest.mark.nightly
 def test_flows_on_a_remote_worker(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1, app=APP, is_remote=True) as cluster:
         start(cluster)
@@ -47,7 +47,6 @@ def test_flows_on_a_remote_worker(tmp_path: Path) -> None:
         kill_during_flows(cluster, 40, kills=2)
 
 
-@pytest.mark.nightly
 def test_flows_on_postgresql(tmp_path: Path) -> None:
     with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1, app=APP) as cluster:
         start(cluster)

@@ -13,6 +13,8 @@ from oncekeeper.errors import SubmitFailed
 from tests.support.real_cluster import RealCluster
 from tests.support.small_disk import fill, mounted
 
+pytestmark = pytest.mark.nightly
+
 # A restarted node keeps its former work journals until it has testified. If all three restart, they need 163 MiB.
 DISK_BYTES = 320 << 20
 

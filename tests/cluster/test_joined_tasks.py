@@ -6,10 +6,14 @@ import json
 import signal
 from pathlib import Path
 
+import pytest
+
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.log.port import MovableLog
 from oncekeeper.message.envelope import TaskBatch
 from tests.support.real_cluster import RealCluster
+
+pytestmark = pytest.mark.nightly
 
 PROGRAMS, EACH = 3, 40
 

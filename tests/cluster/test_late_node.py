@@ -12,6 +12,8 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.message.times import wall_ms
 from tests.support.real_cluster import RealCluster
 
+pytestmark = pytest.mark.nightly
+
 
 def cancelled(cluster: RealCluster, node: str) -> dict[str, float]:
     """Returns when each task was cancelled, as this node shows it."""
@@ -41,7 +43,6 @@ def test_a_cancel_keeps_its_time_on_a_node_that_learns_of_it_later(tmp_path: Pat
             assert before_ms <= round(cancelled(cluster, node)[str(task.id)]) <= after_ms, node
 
 
-@pytest.mark.nightly
 def test_a_node_that_has_caught_up_by_a_snapshot_lists_the_cancels_that_it_has_missed(tmp_path: Path) -> None:
     with RealCluster(tmp_path, settings={"journal_entries_max": 100}) as cluster:
         cluster.start("n1", "n2")

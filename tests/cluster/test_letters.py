@@ -17,6 +17,8 @@ from pathlib import Path
 
 from oncekeeper import App, Letter, current_task
 
+pytestmark = pytest.mark.nightly
+
 app = App("told", retries=0, on_doubt="rerun")
 
 

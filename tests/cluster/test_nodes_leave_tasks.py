@@ -14,6 +14,7 @@ from tests.support.served_queues import nodes_serve_their_queues
 TASKS = 60
 
 
+@pytest.mark.nightly
 def test_a_node_without_an_application_leaves_all_tasks_to_the_others(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=2) as cluster:
         cluster.start("n1")
@@ -30,6 +31,7 @@ def test_each_node_takes_only_tasks_of_the_queues_that_it_serves(tmp_path: Path)
         nodes_serve_their_queues(cluster)
 
 
+@pytest.mark.nightly
 def test_a_node_does_not_start_if_the_application_names_no_such_queue(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
         cluster.start_node("n1", {"queues": "apartt"})
@@ -37,6 +39,7 @@ def test_a_node_does_not_start_if_the_application_names_no_such_queue(tmp_path: 
         assert "the application names no queue 'apartt', only apart, default" in cluster.log_text("n1")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("port", ["raft", "http", "wake"])
 def test_a_node_whose_port_is_taken_says_where_to_change_it(tmp_path: Path, port: str) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:

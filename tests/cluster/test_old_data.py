@@ -29,6 +29,7 @@ IN_DOUBT = "k7f71d2aa53d13a25b1bea8b45975aff4"
 DELAYED = "k7e8c5c6c89d4371fd93be75ef7d673c0"
 
 
+@pytest.mark.nightly
 def test_an_old_data_directory_opens_and_its_tasks_are_what_they_were(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def test_all_that_a_release_stored_is_what_it_was_and_its_tasks_go_on(tmp_path: 
         ).fetchone() == (121,)
 
 
+@pytest.mark.nightly
 def test_a_backup_of_a_release_is_restored(tmp_path: Path, told: dict) -> None:
     shutil.rmtree(tmp_path / "oncekeeper-data")
     # In a process of its own, which has the nodes' clock.

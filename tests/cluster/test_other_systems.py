@@ -177,6 +177,7 @@ def has_ended(process: psutil.Process) -> bool:
         return True
 
 
+@pytest.mark.nightly
 def test_dev_on_macos_serves_windows_follows_a_change_and_survives_a_killed_worker(mac: Mac) -> None:
     (mac.folder / ".windows").mkdir()
     windows, data = Machine(WINDOWS, mac.folder / ".windows"), mac.folder / "oncekeeper-data"

@@ -73,6 +73,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return {"wheel": copy / "out" / names[0], "sdist": copy / "out" / names[1]}
 
 
+@pytest.mark.nightly
 def test_the_wheel_has_one_top_level_package_and_no_file_twice(packages: dict[str, Path]) -> None:
     names = [name for name in zipfile.ZipFile(packages["wheel"]).namelist() if ".dist-info/" not in name]
     names = [name for name in names if not name.removeprefix("oncekeeper/").startswith(FORWARDERS)]
@@ -83,6 +84,7 @@ def test_the_wheel_has_one_top_level_package_and_no_file_twice(packages: dict[st
     assert "oncekeeper/console/static/index.html" in names
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "kind", ["wheel", *(pytest.param(kind, marks=pytest.mark.nightly) for kind in ("sdist", "checkout"))]
 )
@@ -110,6 +112,7 @@ def test_a_project_with_modules_of_the_same_names_runs_with_its_own(
     assert "1 passed" in _run([python, "-m", "pytest", "-q", "-p", "no:cacheprovider"], project)
 
 
+@pytest.mark.nightly
 def test_the_modules_that_running_programs_of_an_earlier_build_need_are_still_there(tmp_path, packages):
     python = _empty_environment(tmp_path / "env", packages["wheel"])
     program = """
@@ -125,6 +128,7 @@ print(*(each.__module__.removeprefix("oncekeeper.") for each in (command, work, 
     assert _run([python, "-c", program], tmp_path) == "cli worker.main node.code.trial worker.reaper\n"
 
 
+@pytest.mark.nightly
 def test_the_modules_of_the_first_release_work_with_a_warning(tmp_path, packages):
     python = _empty_environment(tmp_path / "env", packages["wheel"])
     program = """

@@ -20,6 +20,8 @@ from oncekeeper.submits import unique
 from tests.support.accounts_app import app, book, refresh, split
 from tests.support.real_cluster import RealCluster
 
+pytestmark = pytest.mark.nightly
+
 ACCOUNTS = range(5)
 
 

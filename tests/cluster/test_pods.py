@@ -64,6 +64,7 @@ def new_ids(pods: Pods, name: str) -> range | None:
     return range(answer["start"], answer["start"] + answer["count"])
 
 
+@pytest.mark.nightly
 # With a short session, a pod that stands still for two seconds would lose its lease, and kill the task.
 @pytest.mark.parametrize("pods", [20_000], ids=["long sessions"], indirect=True)
 def test_pods_are_ready_with_a_majority_and_finish_their_tasks_before_they_stop(pods: Pods) -> None:

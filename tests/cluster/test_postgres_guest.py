@@ -89,6 +89,7 @@ def commits_hang(admin: str) -> Iterator[None]:
             db.execute("SELECT pg_reload_conf()")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("way", ["pooled", pytest.param("direct", marks=pytest.mark.nightly)])
 def test_the_application_keeps_its_settings_tables_and_connections_and_does_not_wait_for_our_commits(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,8 @@ from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
 from tests.support.real_postgres import log_url
 
+pytestmark = pytest.mark.nightly
+
 APP = "tests.support.urgent_app:app"
 
 

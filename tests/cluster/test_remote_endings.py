@@ -29,6 +29,7 @@ def cluster(shared):
         shared.workers.kill(*shared.workers.processes)
 
 
+@pytest.mark.nightly
 def test_if_a_handlers_process_dies_only_the_task_that_had_started_is_in_doubt(cluster):
     numbers = range(100, 140)
     cluster.start_worker("crasher", "--cpu-workers", "1")
@@ -41,6 +42,7 @@ def test_if_a_handlers_process_dies_only_the_task_that_had_started_is_in_doubt(c
     assert cluster.noted("start", numbers) == sorted([*numbers, 110])
 
 
+@pytest.mark.nightly
 def test_a_second_sigterm_changes_nothing_and_a_second_sigint_kills_the_tasks(cluster):
     cluster.start_worker("impatient")
     cluster.start_gated([200, 201])

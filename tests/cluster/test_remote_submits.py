@@ -43,6 +43,7 @@ def order(cluster: RealCluster, ending: str) -> None:
     cluster.client.submit("orders.order", {"name": ending, "ending": ending}, queue="orders")
 
 
+@pytest.mark.nightly
 def test_the_submits_of_a_handler_exist_if_and_only_if_it_took_effect(tmp_path: Path) -> None:
     with coordinating(tmp_path, 1) as (cluster, workers):
         cluster.start()

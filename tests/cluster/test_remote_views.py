@@ -71,6 +71,7 @@ def by_address(cluster, **options):
         return Client(**options)
 
 
+@pytest.mark.nightly
 def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_is_refused(cluster):
     assert "no remote worker has ever connected" in refusal(cluster, "submit", "remote.fresh")
     with by_address(cluster, timeout_s=1) as hasty, pytest.raises(ClusterUnreachable):
@@ -121,6 +122,7 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
     assert "only coordinate" in refusal(cluster, "deploy", "--list")
 
 
+@pytest.mark.nightly
 def test_every_node_shows_a_running_task_with_its_worker_and_can_stop_it(cluster):
     cluster.workers.start("only", "--threads", "1", app=NEXT, nodes=["n1"])
     client = cluster.nodes.client

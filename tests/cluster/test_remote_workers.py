@@ -73,6 +73,7 @@ def test_running_tasks_outlive_the_nodes_that_gave_them_out_and_are_never_in_dou
     assert stories(cluster, handles) == [(["done"], False)] * 12
 
 
+@pytest.mark.nightly
 def test_sigterm_lets_running_tasks_finish_and_leaves_the_others_to_the_next_worker(cluster):
     cluster.workers.start("old", "--threads", "2")
     running = cluster.start_gated([300, 301])
@@ -93,6 +94,7 @@ def test_sigterm_lets_running_tasks_finish_and_leaves_the_others_to_the_next_wor
     assert stories(cluster, [*running, waiting]) == [(["done"], False)] * 3
 
 
+@pytest.mark.nightly
 def test_tasks_that_a_stopping_worker_kills_blame_no_node_and_take_effect_once(cluster):
     workers, numbers = cluster.workers, [350, 351]
     workers.start("hurried", "--threads", "1", "--drain", "0.1s")

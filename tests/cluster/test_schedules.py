@@ -6,6 +6,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.node.leader.schedule_firer import firing_id
@@ -37,6 +39,7 @@ def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path)
         assert effects == Counter(id_text(firing_id("ticks", at_ms)) for at_ms in times)
 
 
+@pytest.mark.nightly
 def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1, app="tests.support.scheduled_app:app") as cluster:
 
@@ -71,6 +74,7 @@ def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_p
         assert set(effects.values()) == {1}
 
 
+@pytest.mark.nightly
 def test_no_task_starts_beside_the_last_one_though_the_leader_is_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path) as cluster:
         cluster.start()

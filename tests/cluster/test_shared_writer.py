@@ -27,6 +27,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealClus
         yield cluster
 
 
+@pytest.mark.nightly
 def test_each_task_takes_effect_once_though_the_writer_and_its_node_are_killed(cluster: RealCluster) -> None:
     suite.the_writer_and_its_node_are_killed(cluster)
 

@@ -210,6 +210,7 @@ def test_nodes_are_restarted_one_after_the_other_while_tasks_run(shared):
     assert (after["suspect"], after["dead"]) == (0, before["dead"])
 
 
+@pytest.mark.nightly
 def test_nodes_change_to_another_release_and_a_person_ends_the_upgrade(folder, monkeypatch):
     former = folder / "former" / "oncekeeper-0.0.9.dist-info"  # the nodes take this for their own release
     former.mkdir(parents=True)

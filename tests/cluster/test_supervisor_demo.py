@@ -13,6 +13,8 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command
 from tests.support.ctrl_c import listen_to_ctrl_c
 
+pytestmark = pytest.mark.nightly
+
 
 def start(*arguments, **options):
     return subprocess.Popen(
@@ -32,7 +34,6 @@ def test_every_order_takes_effect_once_while_leader_and_workers_are_killed(tmp_p
     assert open_cluster(tmp_path / "demo" / "cluster").running() == {}
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_demo_leaves_nothing_running(tmp_path, number):
     home = tmp_path / "demo"

@@ -88,6 +88,7 @@ def shown(folder: Path, cause: str) -> list[dict[str, Any]]:
     return [need for need in needs if need["title"] == CAUSES[cause].title]
 
 
+@pytest.mark.nightly
 def test_tasks_without_a_limit_that_hang_are_shown_and_can_be_stopped(folder: Path) -> None:
     tasks = [getattr(importlib.import_module("timed_letters"), name) for name in WITHOUT_LIMIT]
     for handle in [task.submit(False) for task in tasks]:

@@ -70,6 +70,7 @@ def test_strangers_at_a_raft_port_are_counted_in_the_nodes_own_words(cluster: Re
     eventually("all nodes answer, and take work", lambda: ready(cluster))
 
 
+@pytest.mark.nightly
 def test_an_old_directory_starts_without_tls_and_goes_over_by_one_command(tmp_path: Path):
     with RealCluster(tmp_path, nodes=1) as cluster:
         path = cluster.cluster.dir / "cluster.json"

@@ -74,6 +74,7 @@ async def test_what_a_library_prints_is_shown_at_once(
         await eventually_async("the line comes while the worker lives", lambda: "task 1" in told())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("build", "application"), [(in_c, "native"), (in_rust, "native"), (in_java, "java")])
 async def test_a_crash_costs_one_process_and_the_check_knows_what_happened(
     build: Callable[[Path], None], application: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -34,6 +34,8 @@ from tests.support.delayed_suite import joined
 from tests.support.kafka_broker import ANSWER_S, admin, cut_tail, delete_topics, lose_tail, stored
 from tests.support.kafka_delayed import follower, opened
 
+pytestmark = pytest.mark.nightly
+
 NOW_MS = 1_800_000_000_000
 FAR_MS = NOW_MS + 10**12
 
@@ -249,7 +251,6 @@ def test_an_index_that_cannot_be_relied_on_is_built_anew_from_the_topic(
         assert tasks(mine) == list(range(1020, 1050))
 
 
-@pytest.mark.nightly
 def test_an_index_is_built_anew_if_the_topic_lost_its_end_and_has_grown_past_it_since(
     mortal_kafka: Kafka, tmp_path: Path
 ) -> None:
@@ -337,7 +338,6 @@ def test_records_that_are_none_of_ours_are_passed_over(
     assert caplog.text.count("passed over") == 7
 
 
-@pytest.mark.nightly
 def test_nothing_is_given_to_be_run_by_an_index_that_may_be_behind_of_what_it_should_know(
     mortal_kafka: Kafka, tmp_path: Path
 ) -> None:
@@ -365,7 +365,6 @@ def gives(reads: FollowedReads, row: Delayed) -> bool:
 # --- the broker -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.nightly
 def test_what_was_deferred_while_the_broker_went_away_is_repeated_and_stands_once(
     mortal_kafka: Kafka, tmp_path: Path
 ) -> None:

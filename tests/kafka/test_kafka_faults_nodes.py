@@ -126,6 +126,7 @@ def test_submitters_killed_in_the_midst_of_sending_leave_nothing_half_done(
     print(f"{len(untold)} tasks were stored and not acknowledged")
 
 
+@pytest.mark.nightly
 def test_one_slow_task_does_not_stop_its_partition_and_what_was_settled_above_it_is_passed_on_sight(
     cluster: KafkaCluster,
 ) -> None:

@@ -16,7 +16,11 @@ EFFECTS = ["ann", "dead", "delayed", "paused", "suspect", "waiting", "waiting-wi
 
 @pytest.mark.parametrize(
     ("release", "more"),
-    [(FIRST, []), pytest.param(SECOND, ["sent-to-ann"], marks=pytest.mark.nightly), (LAST, ["sent-to-ann"])],
+    [
+        pytest.param(FIRST, [], marks=pytest.mark.nightly),
+        pytest.param(SECOND, ["sent-to-ann"], marks=pytest.mark.nightly),
+        (LAST, ["sent-to-ann"]),
+    ],
 )
 def test_the_tasks_of_a_release_are_what_they_were_and_each_takes_effect_once(
     kafka: Kafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str, more: list[str]

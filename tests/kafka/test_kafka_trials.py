@@ -32,6 +32,7 @@ def test_the_bench_measures_on_a_broker_that_is_there_and_cleans_up_after_itself
     assert [topic for topic in topics(kafka.bootstrap()) if topic.startswith("bench")] == []
 
 
+@pytest.mark.nightly
 def test_a_prefix_of_the_trials_own_is_deleted_and_nobody_elses(kafka, prefix, tmp_path):
     create_topic(kafka.bootstrap(), f"{prefix}.mine")
     with trial_log(f"kafka://{kafka.bootstrap()}", tmp_path, prefix) as trial:

@@ -74,6 +74,7 @@ def test_what_was_produced_is_there_after_down_and_up_on_another_port_too(folder
     assert values(moved["bootstrap"], "kept") == [b"a", b"b", b"c"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])
 def test_in_the_foreground_a_signal_stops_the_broker(folder, number):
     with in_foreground(folder) as (process, up):
@@ -220,6 +221,7 @@ def test_the_number_of_brokers_stays(folder):
     assert "was made with 1; name another directory" in error
 
 
+@pytest.mark.nightly
 def test_a_broker_that_cannot_start_says_why(tmp_path):
     with pytest.raises(KafkaError, match=r"num\.network\.threads"):
         started(tmp_path / "bad", settings={"num.network.threads": "none"})

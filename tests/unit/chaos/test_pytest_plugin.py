@@ -52,6 +52,7 @@ def test_the_other_examples_of_the_document_pass(examples: pytest.Pytester) -> N
     result.assert_outcomes(passed=5)
 
 
+@pytest.mark.nightly
 def test_the_checks_of_the_shop_that_we_ship_tell_the_truth(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:

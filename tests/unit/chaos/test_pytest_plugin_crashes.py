@@ -386,6 +386,7 @@ def test_coroutines_are_walked_through_too(home: Path, running_loop: bool) -> No
         verify()
 
 
+@pytest.mark.nightly
 def test_tasks_that_the_handler_submits_are_a_part_of_its_effect_and_go_to_no_real_log(home: Path) -> None:
     shop, post = App("shop"), App("post")  # there is no cluster here, so a submit to a real log would fail
 
@@ -417,6 +418,7 @@ def test_tasks_that_the_handler_submits_are_a_part_of_its_effect_and_go_to_no_re
     }
 
 
+@pytest.mark.nightly
 def test_the_lines_of_a_library_are_places_if_the_test_asks_for_them(
     home: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -533,6 +535,7 @@ def test_the_effect_must_be_measured_in_one_way(home: Path) -> None:
 # --- which places ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_a_loop_is_walked_through_at_its_first_and_last_turn_and_some_between(home: Path) -> None:
     loops = App("loops")
 

@@ -69,7 +69,7 @@ def load(path: Path) -> ModuleType:
 @pytest.mark.parametrize(
     ("way", "where"),
     [
-        *((each.__name__, "a library") for each in planted_lies.WAYS),
+        *(pytest.param(each.__name__, "a library", marks=pytest.mark.nightly) for each in planted_lies.WAYS),
         ("shell_command", "a helper module"),
         ("file_closed_by_with", "a helper module"),
         ("file_closed_by_with", "the handler's own file"),

@@ -416,6 +416,7 @@ def test_the_storm_sees_a_voter_that_lost_its_journal_and_votes_nevertheless():
         storm_with_lost_journals(5)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "name", "old", "new"),
     [
