@@ -8,12 +8,10 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 STAMP := $(VENV)/.installed
-# A suite's tests run on a process for each core. Tests of real nodes and brokers often wait, so they have one more.
-# With still more, nodes get so little processor time that they lose their leases.
+# A suite's tests run on a process for each core. More clusters at once would starve each other, and lose their leases.
 # tests/conftest.py says what stays together. One test by itself: .venv/bin/python -m pytest tests/…
 CORES := $(shell nproc)
 SIDE_BY_SIDE := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) : 8)))
-WAITING := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
 # Python may keep what it has compiled, also in containers that forbid it. Tests start some thousand processes, and each
 # would spend most of its first second on compiling our modules.
 export PYTHONDONTWRITEBYTECODE :=
@@ -36,28 +34,31 @@ help: ## lists these commands
 demo: $(STAMP) ## three nodes, real kills, and the money is counted; LOG=kafka: on a Kafka broker
 	$(BIN)/oncekeeper demo $(if $(LOG),--log $(LOG))
 
-# No clock matters to the simulation and the properties, so they take what the tests leave: real nodes and brokers often wait.
+# Tests of real nodes, brokers and workers often wait, so `quick` and `real` run side by side.
+# No clock matters to mypy, the simulation and the properties, so they take what those two leave.
 # For this, `nice` is not enough: Linux first shares the processors among sessions (autogroup), and each node has its own.
 test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 	@tools/check-machine $(PYTHON)
-	@$(MAKE) -j 4 --no-print-directory $(PROGRAMS) ruff mypy docs
+	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(PROGRAMS) ruff docs
+	@echo 'The tests run for about ten minutes. Each suite prints its result when it has ended.'
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
-	  $(MAKE) -s simulate timeless > build/beside.txt 2>&1 & beside=$$!; \
+	  $(MAKE) -s mypy simulate timeless > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
-	$(MAKE) --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
+	$(MAKE) -j 2 --output-sync --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
 	wait $$beside; result=$$?; cat build/beside.txt; exit $$result
 
 OF_SIMULATION := tests/chaos/test_simulation.py
+OF_TYPES := tests/unit/oncekeeper/test_app_typing.py
 .PHONY: quick real
 quick: $(STAMP)
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/contract
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/contract --ignore=$(OF_TYPES)
 real: $(STAMP)
-	$(BIN)/python -m pytest -q $(WAITING) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
 
-# They may wait for a processor for minutes, so they have no time limit.
+# They may wait for a processor for minutes, so they have no time limit. The test of our types uses mypy's cache.
 .PHONY: timeless
 timeless: $(STAMP)
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --timeout=0 $(OF_SIMULATION) tests/property
+	$(BIN)/python -m pytest -q --timeout=0 $(OF_TYPES) $(OF_SIMULATION) tests/property
 
 .PHONY: ruff mypy
 lint: ruff mypy ## ruff, and mypy --strict
@@ -110,8 +111,8 @@ get-oldest-kafka:
 	@PYTHON=$(PYTHON) tools/get-kafka oldest >/dev/null
 
 # So many fit into the time that the tests leave. `make nightly` runs 10,000 others.
-SEEDS ?= 60
-simulate: $(STAMP) ## 60 clusters under virtual time and random faults (SEEDS=n)
+SEEDS ?= 30
+simulate: $(STAMP) ## 30 clusters under virtual time and random faults (SEEDS=n)
 	$(BIN)/oncekeeper simulate --seeds $(SEEDS) --quiet
 
 CHAOS_REPORT ?= build/chaos-$(shell date +%Y%m%d-%H%M%S)

@@ -99,13 +99,14 @@ def told(seed: int, options: RunOptions | None = None) -> str:
     return "\n".join([f"seed {seed}: {each.what}" for each in outcome.violations] + outcome.history)
 
 
+AT_EACH_RUN = sorted(BY_NAME.keys() - COSTLY - FIRST.keys())[::4]  # a sample shows that the judge still sees
 RIGHT = set()  # runs without a planted bug that have passed; many bugs share theirs
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=pytest.mark.nightly if FIRST.get(name) else ())
+        pytest.param(name, marks=() if name in AT_EACH_RUN else pytest.mark.nightly)
         for name in sorted(BY_NAME.keys() - COSTLY)
     ],
 )
@@ -159,6 +160,7 @@ RUNS = {
 """Runs that `make simulate` rarely or never makes, how many of each or which seeds, and what they must reach."""
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", RUNS)
 def test_nothing_is_lost_or_done_twice_though(kind: str):
     options, seeds, wanted = RUNS[kind]

@@ -54,6 +54,7 @@ def check(world: World, dues: dict[TaskId, int]) -> None:
     world.ledger.check_invariants()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("block", range(4))
 def test_every_delayed_task_runs_once_and_never_early_whatever_dies(block: int) -> None:
     for seed in range(block * 10, block * 10 + 10):

@@ -248,6 +248,7 @@ def retire_early(self: ExecutedSet, now_ms: int) -> int:
     return real_retire(self, now_ms + RETENTION_MS)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [

@@ -121,6 +121,7 @@ def test_a_reader_answers_or_refuses_every_seed_cut_anywhere_and_with_any_byte_w
                 read(name, seed[:at] + bytes([byte]) + seed[at + 1 :], watched)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_reader_believes_no_length_before_it_has_compared_it(name: str):
     """Every seed with the largest numbers at every place: what is allocated stays near what was given."""

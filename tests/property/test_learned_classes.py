@@ -67,6 +67,7 @@ def test_tasks_run_once_while_the_class_of_their_handler_changes(seed: int) -> N
     play(seed)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "name", "old", "new"),
     [

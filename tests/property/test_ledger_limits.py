@@ -177,6 +177,7 @@ def test_a_limit_is_used_well() -> None:
     assert len(run.started) > 0.7 * 20 * 10
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("bug", ["no time to start", "the first step counts", "closed claims count no more"])
 def test_the_test_finds_planted_bugs(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if bug == "no time to start":

@@ -37,6 +37,7 @@ def test_the_ledger_says_and_does_what_a_naive_ledger_does(
     run(drawn)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(24))
 def test_long_random_histories_agree_also_with_a_replica_that_is_restored_again_and_again(seed: int) -> None:
     run(random_steps(seed, 250), twin=seed % 2 == 0, version=NEWEST if seed % 3 else 1)
@@ -122,6 +123,7 @@ PLANTED = [
 ]  # fmt: skip
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("bug", "module", "right", "wrong"), PLANTED, ids=[row[0] for row in PLANTED])
 def test_a_planted_bug_is_seen(
     bug: str, module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch

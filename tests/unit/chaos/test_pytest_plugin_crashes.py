@@ -361,6 +361,7 @@ def test_effects_in_the_tests_own_memory_are_seen_in_its_own_process() -> None:
         crash_points(charge, {"order_id": 7}, setup=setup, effects=lambda: charged.count(7))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("running_loop", [False, True])
 def test_coroutines_are_walked_through_too(home: Path, running_loop: bool) -> None:
     beside = App("beside")
@@ -439,6 +440,7 @@ def test_the_lines_of_a_library_are_places_if_the_test_asks_for_them(
         assert {each.place.line for each in report.findings if each.place.file == str(module)} == {2, 3, 4}
 
 
+@pytest.mark.nightly
 def test_what_a_killed_handler_has_started_is_killed_before_the_effect_is_measured(home: Path) -> None:
     beside = App("beside")
 

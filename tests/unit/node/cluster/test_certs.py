@@ -313,7 +313,7 @@ def test_certificates_for_machines_of_their_own(tmp_path: Path, capsys: pytest.C
 
 
 @pytest.mark.parametrize(("words", "code", "said"), [
-    (["init"], 2, "nodes is missing"), (["init", "--nodes", "a b"], 2, "node 'a b' must be"),
+    (["init"], 2, "nodes is missing"), (["init", "--nodes", "a+b"], 2, "node 'a+b' must be"),
     (["init", "--nodes", "n1", "--hosts", "n2=h"], 2, "n2 is none of n1"),
     (["init", "--nodes", "n1", "--cluster-id", "x"], 2, "cluster-id=x must be 32 hexadecimal digits"),
     (["init", "--nodes", "n1", "--days", "0"], 2, "days=0 must be from 1"),
