@@ -50,6 +50,9 @@ test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 OF_SIMULATION := tests/chaos/test_simulation.py
 OF_TYPES := tests/unit/oncekeeper/test_app_typing.py
 .PHONY: quick real
+# Each has ports of its own, because both may look for a free one at the same moment.
+quick: export ONCEKEEPER_PORTS := 10000-19999
+real: export ONCEKEEPER_PORTS := 20000-29999
 quick: $(STAMP)
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/contract --ignore=$(OF_TYPES)
 real: $(STAMP)

@@ -23,6 +23,8 @@ from tests.support.postgres import running_server
 from tests.support.procedures import commands_of
 from tests.support.real_cluster import RealCluster
 
+pytestmark = pytest.mark.nightly
+
 PROJECT = Path(__file__).parents[1] / "support/celery_site"
 
 
@@ -121,8 +123,6 @@ import django
 
 django.setup()
 from mysite.tasks import add, charge
-
-pytestmark = pytest.mark.nightly
 
 print((charge.si(7) | add.si(1, 2)).delay().get(timeout=60))
 """

@@ -12,12 +12,12 @@ from oncekeeper.cli.api import connect_directory
 from oncekeeper.message.times import wall_ms
 from tests.support.cli_shop import oncekeeper
 
+pytestmark = pytest.mark.nightly
+
 APP = """
 import time
 from pathlib import Path
 from oncekeeper import App, current_task
-
-pytestmark = pytest.mark.nightly
 
 app = App("mill", on_doubt="hold", retries=1, retry_delay="10ms")
 

@@ -10,10 +10,10 @@ import pytest
 from oncekeeper import Client, InvalidTask, UnknownTask
 from tests.support.cli_shop import oncekeeper
 
+pytestmark = pytest.mark.nightly
+
 APP = """
 from oncekeeper import App
-
-pytestmark = pytest.mark.nightly
 
 app = App("post")
 

@@ -11,13 +11,13 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import oncekeeper
 
+pytestmark = pytest.mark.nightly
+
 APP = """
 import os
 from pathlib import Path
 
 from oncekeeper import App, Letter, current_task
-
-pytestmark = pytest.mark.nightly
 
 app = App("told", retries=0, on_doubt="rerun")
 

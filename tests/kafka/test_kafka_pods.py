@@ -13,10 +13,10 @@ from oncekeeper.connection.discovery import http_token, role_token
 from oncekeeper.node.cluster.directory import read_secret
 from tests.support.pods import Pods
 
+pytestmark = pytest.mark.nightly
+
 APP = """
 from oncekeeper import App
-
-pytestmark = pytest.mark.nightly
 
 app = App("letters")
 
