@@ -7,6 +7,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.message.times import wall_ms
