@@ -90,6 +90,11 @@ def joined(rows: list[Delayed]) -> list[Delayed]:
     return found
 
 
+def one_by_one(batches: list[TaskBatch]) -> list[TaskBatch]:
+    """Each task by itself, for the same reason as ``joined``."""
+    return [each.part(at, 1) for each in batches for at in range(len(each))]
+
+
 def ids_of(log: Log, rows: list[Delayed]) -> list[int]:
     found: list[int] = []
     for _, item in log.delays.fetch(rows):
@@ -184,7 +189,8 @@ def test_tasks_keep_their_own_due_time_whatever_they_wait_for(log: Log, own_ms: 
     place = LogPosition(task.partition, task.offset, 3)
     log.delays.defer([msgspec.structs.replace(task, due_ms=when_admitted(bytes(16)))])
     for due_ms in (NOW_MS + 50, when_resumed("q"), NOW_MS, when_executed(7, False), NOW_MS + 60):
-        assert [item.batch for _, item in log.delays.fetch(log.delays.standing(place))] == [task.batch]
+        found = log.delays.fetch(log.delays.standing(place))
+        assert one_by_one([item.batch for _, item in found]) == one_by_one([task.batch])
         assert log.delays.move([place], due_ms) == 3
 
 
@@ -294,8 +300,10 @@ def test_neighbouring_single_tasks_are_fetched_and_dropped_each_by_its_own_row(l
     assert log.delays.move([LogPosition(0, rows[4].offset)], NOW_MS + 1) == 1
     assert log.delays.drop([LogPosition(0, rows[1].offset, 2), LogPosition(0, rows[10].offset)]) == 3
     kept = (0, 3, 5, 6, 7, 8, 9, 11)
-    assert [(row, item.batch) for row, item in log.delays.fetch(rows)] == [
-        (rows[n], batches[n]) for n in kept
-    ]
+    found = log.delays.fetch(rows)
+    of_three = [row for row, _ in found if rows[6].offset <= row.offset < rows[6].end]
+    assert joined(of_three) == [rows[6]]
+    assert [row for row, _ in found] == [row for n in kept for row in (of_three if n == 6 else [rows[n]])]
+    assert one_by_one([item.batch for _, item in found]) == one_by_one([batches[n] for n in kept])
     assert log.delays.fetch(rows, 10_000)[-1][0] == rows[9]
     assert log.delays.counts() == {0: 11}
