@@ -12,6 +12,7 @@ STAMP := $(VENV)/.installed
 # tests/conftest.py says what stays together. One test by itself: .venv/bin/python -m pytest tests/…
 CORES := $(shell nproc)
 SIDE_BY_SIDE := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) : 8)))
+ONE_MORE := -n $(shell echo $$(($(CORES) < 8 ? $(CORES) + 1 : 8)))
 # Python may keep what it has compiled, also in containers that forbid it. Tests start some thousand processes, and each
 # would spend most of its first second on compiling our modules.
 export PYTHONDONTWRITEBYTECODE :=
@@ -42,7 +43,7 @@ test: ## all that CI runs: lint, the manual, and all tests but the nightly ones
 	@$(MAKE) -j 4 --no-print-directory $(STAMP) $(PROGRAMS) ruff docs
 	@echo 'The tests run for about ten minutes. Each suite prints its result when it has ended.'
 	@setsid sh -c '{ echo 19 > /proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$$@"' - \
-	  $(MAKE) -s mypy simulate timeless > build/beside.txt 2>&1 & beside=$$!; \
+	  $(MAKE) -s -j 2 --output-sync timeless of-types simulate > build/beside.txt 2>&1 & beside=$$!; \
 	trap 'kill -- -$$beside' INT TERM; \
 	$(MAKE) -j 2 --output-sync --no-print-directory quick real || { kill -- -$$beside 2>/dev/null; cat build/beside.txt; exit 2; }; \
 	wait $$beside; result=$$?; cat build/beside.txt; exit $$result
@@ -54,14 +55,16 @@ OF_TYPES := tests/unit/oncekeeper/test_app_typing.py
 quick: export ONCEKEEPER_PORTS := 10000-19999
 real: export ONCEKEEPER_PORTS := 20000-29999
 quick: $(STAMP)
-	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/unit tests/contract --ignore=$(OF_TYPES)
+	$(BIN)/python -m pytest -q $(ONE_MORE) --durations=10 tests/unit tests/contract --ignore=$(OF_TYPES)
 real: $(STAMP)
 	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --durations=10 tests/cluster tests/kafka tests/chaos --ignore=$(OF_SIMULATION)
 
 # They may wait for a processor for minutes, so they have no time limit. The test of our types uses mypy's cache.
-.PHONY: timeless
+.PHONY: timeless of-types
 timeless: $(STAMP)
-	$(BIN)/python -m pytest -q --timeout=0 $(OF_TYPES) $(OF_SIMULATION) tests/property
+	$(BIN)/python -m pytest -q --timeout=0 $(OF_SIMULATION) tests/property
+of-types: mypy
+	$(BIN)/python -m pytest -q --timeout=0 $(OF_TYPES)
 
 .PHONY: ruff mypy
 lint: ruff mypy ## ruff, and mypy --strict
