@@ -136,7 +136,15 @@ def _refused(error: Refused) -> CliError:
         text = f"{text}: the token is not this cluster's (ONCEKEEPER_TOKEN, or the directory's secret)"
     if field and str(field) not in text:
         text = f"{field}: {text}"
-    return CliError(text, FAILED, field=field, status=error.status, outcomes=error.answer.get("outcomes"))
+    refusal = CliError(text, FAILED, field=field, status=error.status, outcomes=error.answer.get("outcomes"))
+    if error.answer.get("unknown"):  # an earlier try of this request got no answer
+        refusal.details["unknown"] = True
+    return refusal
+
+
+def may_be_carried_out(error: CliError) -> bool:
+    """Whether a node may have carried out the request that ended with this error."""
+    return error.maybe if isinstance(error, Unanswered) else bool(error.details.get("unknown"))
 
 
 def connect(cluster: str | Path | None) -> Api:

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from oncekeeper.cli.api import Api, Unanswered
+from oncekeeper.cli.api import Api, may_be_carried_out
 from oncekeeper.cli.output import INTERRUPTED, UNKNOWN, CliError
 from oncekeeper.cli.status import progress
 from oncekeeper.cli.unfinished import Unfinished
@@ -30,9 +30,8 @@ BATCH_TASKS = 2_000
 BATCH_BYTES = 1 << 20
 IDS_AT_ONCE = 1 << 20
 
-Placed = tuple[
-    str, dict[str, Any]
-]  # the task's place in the user's file ("": there is no file), and the task
+Placed = tuple[str, dict[str, Any]]
+"""A task's place in the user's file ("" if there is no file), and the task."""
 Batch = list[Placed]
 
 _decode_exactly = msgspec.json.Decoder(float_hook=lambda text: Decimal(text).normalize()).decode
@@ -109,7 +108,7 @@ class Sending:
                     try:
                         answer = self._post("/v1/tasks", sending)
                     except CliError as error:
-                        if not (isinstance(error, Unanswered) and error.maybe):
+                        if not may_be_carried_out(error):
                             sending = []
                             record.forget(max(number, sent_before))
                         raise CliError(self._in_place(error, batch), error.code, **error.details) from error

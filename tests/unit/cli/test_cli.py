@@ -295,6 +295,20 @@ def test_a_submit_is_unknown_only_if_a_node_may_have_got_it(asking):
         assert asking("submit", "shop.x", nodes=[node])[0] == 4
 
 
+def test_a_refusal_after_a_lost_answer_keeps_the_ids_of_a_file(asking, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    (tmp_path / "tasks.jsonl").write_text('{"body": {"n": 1}}\n{"body": {"n": 2}}\n')
+    answers, command = ids_and_tasks(), ("submit", "shop.x", "--file", "tasks.jsonl")
+    take = answers["POST /v1/tasks"]
+    failures = [(503, {"error": "upstream reset"}), (429, {"error": "too many requests"})]
+    answers["POST /v1/tasks"] = lambda asked: failures.pop(0) if failures else take(asked)
+    with serving(answers) as first, serving(answers) as second:
+        code, document, _ = asking(*command, nodes=[first, second])
+        assert (code, document.get("ids")) == (4, ["100", "101"])
+        code, document, _ = asking(*command, nodes=[first, second])
+        assert (code, document["ids"]) == (0, ["100", "101"])
+
+
 def test_ids_are_fixed_before_the_tasks_are_sent(asking):
     with serving(ids_and_tasks()) as node:
         code, document, _ = asking("submit", "shop.x", "--body", '{"a":1}', "--count", "3", nodes=[node])
