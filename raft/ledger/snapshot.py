@@ -84,7 +84,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     overlaps: tuple[tuple[str, Overlap], ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (29, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 _SETTINGS_AT = _Body.__struct_fields__.index("settings")
