@@ -27,7 +27,7 @@ from typing import NamedTuple
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, united
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.children import Children, Listed
+from oncekeeper.log.children import Children
 from oncekeeper.message.flows import parents_in
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.reads import LedgerReads
@@ -127,15 +127,17 @@ class FlowWalk:
 
     def _take_in(self, children: Children, inner: list[Ids]) -> None:
         self._unlisted = next(iter(children.unlisted), self._unlisted)
-        rest = list(children.listed)
-        while found := [each for each in rest if self._is_inner(each)]:
-            rest = [each for each in rest if not self._is_inner(each)]
-            self._inner.add(ids := _union(each.ids for each in found))
+        by_after: dict[Ids, list[Ids]] = {}
+        for each in children.listed:
+            by_after.setdefault(each.after, []).append(each.ids)
+        groups = [(after, _union(parts)) for after, parts in by_after.items()]
+        if first := [at for at, (after, _) in enumerate(groups) if self._makes_inner(after)]:
+            self._inner.add(ids := _union(groups[at][1] for at in _with_followers(first, groups)))
             self._add(ids, inner)
-        self._add(_union(each.ids for each in rest), self._open)
+        self._add(_union(ids for _, ids in groups), self._open)  # the inner ones count as seen by now
 
-    def _is_inner(self, listed: Listed) -> bool:
-        return self._parents.has_any(parents_in(listed.after)) or self._inner.has_any(listed.after)
+    def _makes_inner(self, after: Ids) -> bool:
+        return self._parents.has_any(parents_in(after)) or self._inner.has_any(after)
 
     def _add(self, ids: Ids, to: list[Ids]) -> None:
         if new := self._seen.others(ids):
@@ -200,6 +202,25 @@ def _hindrances(state: FlowState, dependents: Ids) -> tuple[TaskId | None, Ids]:
     if state.unended is None and _IdSet(_union((state.inner, state.inner_failed))).others(dependents):
         return last_of(state.inner), _union((state.failed, state.inner_failed))
     return state.unended, state.failed
+
+
+def _with_followers(first: list[int], groups: Sequence[tuple[Ids, Ids]]) -> list[int]:
+    """Returns the positions ``first``, and those of all groups that wait for one of these, directly or not.
+
+    A group is (what its tasks wait for, these tasks). The groups may be in any order."""
+    homes: RunMap[tuple[int, ...]] = RunMap()  # a key that was submitted twice may be in several groups
+    for at, (_, ids) in enumerate(groups):
+        for part, _, others in cut(ids, homes.spans(ids)):
+            homes.set(part, (*(others or ()), at))
+    followers: dict[int, list[int]] = {}
+    for at, (after, _) in enumerate(groups):
+        for _, awaited in homes.spans(after):
+            for each in awaited or ():
+                followers.setdefault(each, []).append(at)
+    found = list(first)
+    for at in found:
+        found += followers.pop(at, ())
+    return list(dict.fromkeys(found))
 
 
 def last_of(ids: Ids) -> TaskId | None:

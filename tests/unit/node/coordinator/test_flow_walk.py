@@ -13,6 +13,7 @@ from oncekeeper.message.flows import with_flows
 from oncekeeper.node.coordinator.flow_walk import STEP_IDS, Flow, FlowState, FlowWalk
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.sql.outbox_look import OutboxLook
+from tests.support.counted_lines import lines_of
 
 TASKS = [number.to_bytes(16, "big") for number in range(1, 6 * STEP_IDS)]
 
@@ -24,6 +25,7 @@ class Walked:
         self.children, self.outcomes = children, {1: Outcome.EXECUTED}
         self.walk = FlowWalk(Flow(with_flows(ids_of([1]), ids_of([1])), ""))
         self.read, self.classified = Counter[TaskId](), 0
+        self.listed: list[Listed] = []  # children that wait for other tasks
 
     def classify(self, ids: Ids) -> list[Span]:
         self.classified += len(ids)
@@ -39,7 +41,9 @@ class Walked:
             while True:
                 self.read.update(wanted)
                 listed = [Listed(each, ids_of(self.children.get(each, ())), NO_IDS) for each in wanted]
-                wanted = steps.send(Children(listed))
+                wanted = steps.send(
+                    Children(listed + [each for each in self.listed if each.parent in wanted])
+                )
         except StopIteration as end:
             return end.value
 
@@ -70,3 +74,19 @@ def test_the_end_of_one_task_of_a_wide_flow_costs_few_steps_and_a_full_round_fin
 )
 def test_a_walk_waits_only_for_the_rows_that_were_in_the_outbox_before(now: Any, has_passed: bool) -> None:
     assert OutboxLook(numbers=now).has_passed(OutboxLook(numbers=((3, 7), None))) is has_passed
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("tasks", [TASKS, range(2, 1000)], ids=["keys", "numbers"])
+def test_a_chain_behind_its_own_flow_is_found_with_work_in_proportion_to_its_length(
+    tasks: Any, order: int
+) -> None:
+    def walk(length: int) -> None:
+        flow, chain = Walked({}), [ids_of([each]) for each in tasks[:length]]
+        before = [with_flows(ids_of([1]), ids_of([1])), *chain]
+        listed = [Listed(1, ids, after) for ids, after in zip(chain, before, strict=False)]
+        flow.listed = [*listed[::order], Listed(1, ids_of([5000]), ids_of([1]))]
+        state = flow.round()
+        assert (set(state.inner), state.unended) == (set(tasks[:length]), 5000)
+
+    assert lines_of(walk, 400) < 11 * lines_of(walk, 40)
