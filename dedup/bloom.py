@@ -26,6 +26,7 @@ from typing import NamedTuple
 import mmh3
 from bitarray import bitarray
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.views import PIECE_BYTES, Views
 
 SEED_MAX = 2**64 - 1
@@ -77,7 +78,7 @@ class BloomFilter:
         if not 0 < error_rate < 1:
             raise ValueError(f"error_rate={error_rate} must be between 0 and 1, both exclusive")
         size, self._probes = bits_and_probes(capacity, error_rate)
-        self._bits = _clear_bits(size)
+        self._bits = clear_bits(size)
         self._views: Views[FilterView] = Views()
         self.capacity = capacity
         self.added = 0
@@ -139,19 +140,20 @@ class BloomFilter:
         return view
 
     @classmethod
-    def restore(cls, data: bytes | memoryview) -> BloomFilter:
-        """Returns the filter whose view had these bytes. Raises ValueError if they are damaged."""
-        if len(data) < _SNAPSHOT.size:
-            raise ValueError(f"a Bloom filter of {len(data)} bytes is shorter than its header")
-        size, capacity, probes, added = _SNAPSHOT.unpack_from(data)
-        body = data[_SNAPSHOT.size :]
+    def restore(cls, data: ByteReader, length: int) -> BloomFilter:
+        """Reads the filter whose view had the next ``length`` bytes. Raises ValueError if they are damaged."""
+        if not _SNAPSHOT.size <= length <= len(data):
+            raise ValueError(f"a Bloom filter of {length} bytes is shorter than its header, or ends early")
+        size, capacity, probes, added = data.unpack(_SNAPSHOT)
+        length -= _SNAPSHOT.size
         if size < 1 or size % _WORD or capacity < 1 or not 1 <= probes <= PROBES_MAX:
             raise ValueError(f"a Bloom filter of {size} bits, {capacity} keys and {probes} probes cannot be")
-        if 8 * len(body) != size:
-            raise ValueError(f"a Bloom filter of {size} bits has {len(body)} bytes of them")
+        if 8 * length != size:
+            raise ValueError(f"a Bloom filter of {size} bits has {length} bytes of them")
         bloom = cls.__new__(cls)
-        bloom._bits = _clear_bits(size)
-        _copy(memoryview(body), bloom._bits)
+        bloom._bits = clear_bits(size)
+        for at in range(0, length, PIECE_BYTES):
+            memoryview(bloom._bits)[at : at + PIECE_BYTES] = data.take(min(PIECE_BYTES, length - at))
         bloom._views = Views()
         bloom._probes, bloom.capacity, bloom.added = probes, capacity, added
         return bloom
@@ -177,7 +179,7 @@ class FilterView:
         if self._bits is None:
             # A filter never clears a bit. So copy the bits while keys are being added, and then clear those that
             # were set since the view was taken.
-            bits = _clear_bits(len(self._source))
+            bits = clear_bits(len(self._source))
             _copy(memoryview(self._source), bits)
             for places in self._set_since:
                 bits[places] = 0
@@ -196,7 +198,7 @@ def _copy(source: memoryview, target: bitarray) -> None:
         data[at : at + PIECE_BYTES] = source[at : at + PIECE_BYTES]
 
 
-def _clear_bits(size: int) -> bitarray:
+def clear_bits(size: int) -> bitarray:
     """Returns ``size`` bits, all 0, in memory that the kernel clears page by page on first use.
 
     Memory from the heap would be cleared at once: for megabytes that is a stall of tens of milliseconds.

@@ -1,9 +1,9 @@
 """The states of a task that is neither new nor executed, and ``Held``, an index of the ids by fence.
 
-The ledger has one map from ids to these states (dedup/runmap.py), so an id is in at most one state. States are
-frozen and compared by content: ids that one command moved together share one state and are one entry of the map.
-The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the ledger
-can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
+The ledger has one map from ids to these states (dedup/task_states.py), so an id is in at most one state. States
+are frozen and compared by content: ids that one command moved together share one state and are one entry of the
+map. The fence of a state is that of the last claim (0: never claimed). It stays when the claim is closed. So the
+ledger can tell a repeated settle from a late one, and no entry of the journal can grant an id twice.
 
 ``Held`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its own
 claims only, not for those of the whole cluster. The index may also list ids that have left the fence; the map
@@ -84,7 +84,7 @@ class Held:
     """An index that lists ids under a number.
 
     The ledger has one for the claims of each session and one for the suspects of each node, where the number is the
-    fence; one for merged tasks, by ``MergedTask.merge``; and one for all other ids, where the number is the minute
+    fence; one for merged tasks, by ``MergedTask.merge``; and one for waiting ids, where the number is the minute
     in which the ledger forgets them."""
 
     __slots__ = ("_numbers", "count")

@@ -25,10 +25,12 @@ from bitarray import bitarray
 from bitarray.util import zeros
 
 from oncekeeper.dedup.bloom import SEED_MAX, Hashes, hash_keys
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId
 from oncekeeper.dedup.key_generation import FILTER_ERROR_RATE, GenerationView, KeyGeneration
 from oncekeeper.dedup.ranges import RangeSet, Spans
 from oncekeeper.dedup.runmap import extend
+from oncekeeper.dedup.views import in_pieces
 
 RETENTION_MS = 14 * 24 * 3600 * 1000
 GENERATIONS_PER_RETENTION = 4
@@ -75,6 +77,10 @@ class ExecutedSet:
     @property
     def keyed_count(self) -> int:
         return sum(generation.count for generation in self._generations)
+
+    @property
+    def range_containers(self) -> int:
+        return self._ranges.containers
 
     @property
     def generation_starts(self) -> list[int]:
@@ -154,7 +160,8 @@ class ExecutedSet:
         )
         newest = len(self._generations) - 1  # the only one that still takes keys
         return ExecutedView(
-            header + b"".join(self._ranges.snapshot()),
+            header,
+            self._ranges.copy(),
             [generation.view(at == newest) for at, generation in enumerate(self._generations)],
         )
 
@@ -170,27 +177,25 @@ class ExecutedSet:
         self._garbage += other._garbage + other._generations
 
     @classmethod
-    def restore(cls, data: bytes | memoryview) -> ExecutedSet:
+    def restore(cls, stored: bytes | memoryview | ByteReader) -> ExecutedSet:
         """Returns the set that ``snapshot`` turned into these bytes. Raises ValueError if they are damaged."""
-        if len(data) < _HEADER.size + _CHECKSUM.size or data[: len(_MAGIC)] != _MAGIC:
+        data = ByteReader.of(stored)
+        if len(data) < _HEADER.size + _CHECKSUM.size or data.peek(len(_MAGIC)) != _MAGIC:
             raise ValueError(f"these {len(data)} bytes are not a snapshot of an executed set")
-        _, version, seed, retention_ms, error_rate, generations = _HEADER.unpack_from(data)
+        checksum = 0
+        for piece in data.peek_pieces(len(data) - _CHECKSUM.size):
+            checksum = zlib.crc32(piece, checksum)
+        _, version, seed, retention_ms, error_rate, generations = data.unpack(_HEADER)
         if version != _VERSION:
             raise ValueError(f"a snapshot of version {version} cannot be read: this program reads {_VERSION}")
-        body = memoryview(data)[: -_CHECKSUM.size]
-        (checksum,) = _CHECKSUM.unpack_from(data, len(body))
-        if zlib.crc32(body) != checksum:
+        if data.peek(_CHECKSUM.size, len(data) - _CHECKSUM.size) != _CHECKSUM.pack(checksum):
             raise ValueError("a snapshot of an executed set is damaged: its checksum differs")
         executed = cls(seed, retention_ms, error_rate)
-        try:
-            executed._ranges, at = RangeSet.restore(body, _HEADER.size)
-            for _ in range(generations):
-                generation, at = KeyGeneration.restore(body, at, seed, error_rate)
-                executed._generations.append(generation)
-        except struct.error as error:
-            raise ValueError(f"a snapshot of an executed set ends early: {error}") from None
-        if at != len(body):
-            raise ValueError(f"a snapshot of an executed set has {len(body) - at} bytes too many")
+        executed._ranges = RangeSet.restore(data)
+        executed._generations = [KeyGeneration.restore(data, seed, error_rate) for _ in range(generations)]
+        data.take(_CHECKSUM.size)
+        if data:
+            raise ValueError(f"a snapshot of an executed set has {len(data)} bytes too many")
         return executed
 
     def _hashes(self, keys: Sequence[bytes]) -> Hashes:
@@ -234,16 +239,20 @@ class ExecutedSet:
 class ExecutedView:
     """A view of an executed set as it was at one moment (dedup/views.py)."""
 
-    def __init__(self, start: bytes, generations: list[GenerationView]) -> None:
-        self._start = start
-        self._generations = generations
-        self.size = len(start) + sum(view.size for view in generations) + _CHECKSUM.size
-        """How many bytes all ``pieces`` have together."""
+    def __init__(self, header: bytes, ranges: RangeSet, generations: list[GenerationView]) -> None:
+        self._header, self._ranges, self._generations = header, ranges, generations
+
+    @property
+    def size(self) -> int:
+        """How many bytes all ``pieces`` have together. Takes time in proportion to the gaps between range ids."""
+        ranges = sum(map(len, self._ranges.snapshot()))
+        return len(self._header) + ranges + sum(view.size for view in self._generations) + _CHECKSUM.size
 
     def pieces(self) -> Iterator[bytes]:
         """Yields the bytes for ``ExecutedSet.restore``, in pieces of about a MiB. Every call yields equal bytes."""
         checksum = 0
-        for piece in chain((self._start,), *[view.pieces() for view in self._generations]):
+        start = in_pieces(chain((self._header,), self._ranges.snapshot()))
+        for piece in chain(start, *[view.pieces() for view in self._generations]):
             checksum = zlib.crc32(piece, checksum)
             yield piece
         yield _CHECKSUM.pack(checksum)

@@ -29,6 +29,7 @@ from operator import itemgetter
 from bitarray import bitarray
 
 from oncekeeper.dedup.bloom import BloomFilter, FilterView, Hashes, hash_keys
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.ids import KEY_BYTES
 from oncekeeper.dedup.views import PIECE_BYTES, Views, untracked
 
@@ -118,47 +119,38 @@ class KeyGeneration:
         return view
 
     @classmethod
-    def restore(cls, data: memoryview, at: int, seed: int, error_rate: float) -> tuple[KeyGeneration, int]:
-        """Reads the generation at offset ``at``. Returns it, and the offset behind it.
-
-        Raises ValueError or struct.error on damaged bytes."""
-        start_ms, newest_ms, count, buckets, carried = _GENERATION.unpack_from(data, at)
-        at += _GENERATION.size
+    def restore(cls, data: ByteReader, seed: int, error_rate: float) -> KeyGeneration:
+        """Reads a generation. Raises ValueError on damaged bytes."""
+        start_ms, newest_ms, count, buckets, carried = data.unpack(_GENERATION)
         generation = cls(seed, start_ms, error_rate)
         generation.newest_ms, generation.count, generation._carried = newest_ms, count, carried
         if buckets < 1 or carried > buckets or newest_ms < start_ms:
             raise ValueError(f"a generation of {buckets} buckets from {start_ms} to {newest_ms} cannot be")
-        sizes_at, at = at, at + 4 * buckets
-        end = at + count * KEY_BYTES
-        if end > len(data):
-            raise ValueError(f"a generation does not hold the {count} keys that it should")
+        sizes = data.take(4 * buckets)
+        behind = len(data) - count * KEY_BYTES
         generation._buckets.clear()
         for first in range(0, buckets, _BUCKETS_PER_PIECE):
             number = min(_BUCKETS_PER_PIECE, buckets - first)
             ends = [
-                KEY_BYTES * keys for keys in accumulate(struct.unpack_from(f"<{number}I", data, sizes_at))
+                KEY_BYTES * keys for keys in accumulate(struct.unpack_from(f"<{number}I", sizes, 4 * first))
             ]
-            sizes_at += 4 * number
-            keys = bytes(data[at : min(end, at + ends[-1])])
+            keys = data.take(ends[-1])
             generation._buckets += [keys[start:stop] for start, stop in pairwise([0, *ends])]
-            at += ends[-1]
-        if at != end:
+        if len(data) != behind:
             raise ValueError(f"a generation does not hold the {count} keys that it should")
         generation._mask = (1 << buckets.bit_length()) - 1
         found: list[BloomFilter | None] = [None, None]
         while True:
-            length, is_next = _FILTER.unpack_from(data, at)
-            at += _FILTER.size
+            length, is_next = data.unpack(_FILTER)
             if length == 0:
                 break
-            if is_next > 1 or at + length > len(data):
-                raise ValueError("the bytes end within a Bloom filter")
-            found[is_next] = BloomFilter.restore(data[at : at + length])
-            at += length
+            if is_next > 1:
+                raise ValueError(f"a Bloom filter of kind {is_next} cannot be")
+            found[is_next] = BloomFilter.restore(data, length)
         if found[0] is None:
             raise ValueError("a generation is without its Bloom filter")
         generation._filter, generation._next = found[0], found[1]
-        return generation, at
+        return generation
 
     def free(self, buckets_max: int) -> bool:
         """Frees some buckets of a generation that is not used any more. Returns True if none is left.

@@ -11,6 +11,9 @@ Adding or reading a run (start, count) takes a bisection and a splice, or an ope
 Python loop depends on ``count``. The limits for going from an array to a bitmap and back are far apart, so that no
 sequence of adds makes a container change to and fro. The bytes in a snapshot depend on a container's ids alone, not
 on how it is stored, so equal sets give equal bytes.
+
+A task that is never executed leaves a gap for ever, so an old cluster has many containers. A copy of the set shares
+them, and the set replaces a shared container before it changes it. So another thread can write the snapshot.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from itertools import pairwise
 from bitarray import bitarray
 from bitarray.util import zeros
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids
 from oncekeeper.dedup.runmap import RunMap, extend
 
@@ -37,6 +41,7 @@ _SHIFT = 16
 _LOW = CONTAINER_IDS - 1
 # Kind, index of the (first) container, number of full containers or number of runs.
 _ENTRY = struct.Struct("<BQQ")
+_COUNT = struct.Struct("<Q")
 _FULL, _RUNS, _BITMAP = 0, 1, 2
 
 
@@ -50,6 +55,12 @@ class Container:
         self.bits: bitarray | None = None  # if not None, it holds the ids, and ``bounds`` is empty
         self.count = 0
         self.run_count = 0
+
+    def copy(self) -> Container:
+        other = Container()
+        other.bounds, other.bits = self.bounds[:], None if self.bits is None else self.bits.copy()
+        other.count, other.run_count = self.count, self.run_count
+        return other
 
     def add(self, low: int, high: int) -> int:
         """Adds ``low .. high - 1``, and returns how many of these ids were new."""
@@ -161,11 +172,17 @@ class RangeSet:
 
     def __init__(self) -> None:
         self._containers: RunMap[Container] = RunMap()  # by container index
+        self._own: dict[int, Container] = {}  # those that no copy shares
         self.count = 0
 
     def __contains__(self, task_id: int) -> bool:
         container = self._containers.get(task_id >> _SHIFT)
         return container is not None and (container is FULL or container.has(task_id & _LOW))
+
+    @property
+    def containers(self) -> int:
+        """How many containers are stored. Neighbouring full ones count as one."""
+        return self._containers.runs
 
     @staticmethod
     def check(runs: Iterable[tuple[int, int]]) -> None:
@@ -222,11 +239,16 @@ class RangeSet:
             start = stop
             index += number
 
+    def copy(self) -> RangeSet:
+        other = RangeSet()
+        other._containers, other.count = self._containers.copy(), self.count
+        self._own.clear()
+        return other
+
     def snapshot(self) -> Iterator[bytes]:
         """Yields the set's bytes for ``restore``, in pieces. Equal sets give equal bytes."""
-        yield struct.pack("<Q", self._containers.runs)
-        for ids, container in self._containers.items():
-            ((index, number),) = ids.runs
+        yield _COUNT.pack(self._containers.runs)
+        for (index, number), container in self._containers.each_run():
             if container is FULL:
                 yield _ENTRY.pack(_FULL, index, number)
             elif container.run_count <= RUNS_MAX:
@@ -237,17 +259,13 @@ class RangeSet:
                 yield container.as_bits().tobytes()
 
     @classmethod
-    def restore(cls, data: memoryview, at: int) -> tuple[RangeSet, int]:
-        """Reads the set at offset ``at``. Returns it, and the offset behind it.
-
-        Raises ValueError or struct.error on damaged bytes."""
+    def restore(cls, data: ByteReader) -> RangeSet:
+        """Reads a set. Raises ValueError on damaged bytes."""
         ranges = cls()
-        (entries,) = struct.unpack_from("<Q", data, at)
-        at += 8
+        (entries,) = data.unpack(_COUNT)
         next_index = 0
         for _ in range(entries):
-            kind, index, number = _ENTRY.unpack_from(data, at)
-            at += _ENTRY.size
+            kind, index, number = data.unpack(_ENTRY)
             if index < next_index or (index + 1) << _SHIFT > RANGE_ID_MAX + 1:
                 raise ValueError(f"container {index} is out of order or beyond the last id")
             if kind == _FULL:
@@ -257,13 +275,13 @@ class RangeSet:
                 ranges.count += number << _SHIFT
                 next_index = index + number
                 continue
-            container, at = _read_container(kind, number, data, at)
+            container = _read_container(kind, number, data)
             ranges._containers.set(Ids(((index, 1),)), container)
             ranges.count += container.count
             next_index = index + 1
         if 0 in ranges:
             raise ValueError("0 is not a range id")
-        return ranges, at
+        return ranges
 
     @staticmethod
     def _read_within(container: Container | None, low: int, count: int, spans: Spans) -> None:
@@ -273,18 +291,17 @@ class RangeSet:
             container.read(low, low + count, spans)
 
     def _add_within(self, index: int, low: int, high: int) -> int:
-        container = self._containers.get(index)
-        if container is FULL:
-            return 0
+        container = self._own.get(index)
         if container is None:
-            if high - low == CONTAINER_IDS:
-                self._containers.set(Ids(((index, 1),)), FULL)
-                return CONTAINER_IDS
-            container = Container()
+            shared = self._containers.get(index)
+            if shared is FULL:
+                return 0
+            container = self._own[index] = Container() if shared is None else shared.copy()
             self._containers.set(Ids(((index, 1),)), container)
         new = container.add(low, high)
         if container.count == CONTAINER_IDS:
             self._containers.set(Ids(((index, 1),)), FULL)
+            del self._own[index]
         elif new:
             container.settle_form()
         return new
@@ -299,31 +316,27 @@ class RangeSet:
             elif container is not None:
                 known += container.count
         self._containers.set(containers, FULL)
+        self._own.clear()  # some of them may have been replaced
         return (number << _SHIFT) - known
 
 
-def _read_container(kind: int, run_count: int, data: memoryview, at: int) -> tuple[Container, int]:
+def _read_container(kind: int, run_count: int, data: ByteReader) -> Container:
     container = Container()
     container.run_count = run_count
     if kind == _RUNS and 1 <= run_count <= RUNS_MAX:
-        bounds = struct.unpack_from(f"<{2 * run_count}I", data, at)
+        bounds = struct.unpack(f"<{2 * run_count}I", data.take(8 * run_count))
         if bounds[-1] > CONTAINER_IDS or any(a >= b for a, b in pairwise(bounds)):
             raise ValueError("the runs of a container are not ascending")
         container.bounds = array("I", bounds)
         container.count = sum(bounds[1::2]) - sum(bounds[::2])
-        at += 8 * run_count
     elif kind == _BITMAP and run_count > RUNS_MAX:
-        body = data[at : at + CONTAINER_IDS // 8]
-        if len(body) != CONTAINER_IDS // 8:
-            raise ValueError("the bytes end within a bitmap")
         container.bits = bitarray(endian="little")
-        container.bits.frombytes(bytes(body))
+        container.bits.frombytes(data.take(CONTAINER_IDS // 8))
         container.count = container.bits.count()
         if Container._starts_in(container.bits, 0, CONTAINER_IDS) != run_count:
             raise ValueError(f"a bitmap does not have the {run_count} runs that it should")
-        at += CONTAINER_IDS // 8
     else:
         raise ValueError(f"a container of kind {kind} with {run_count} runs cannot be")
     if container.count == CONTAINER_IDS:
         raise ValueError("a full container is not marked as full")
-    return container, at
+    return container

@@ -1,6 +1,6 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
-The ledger keeps the state of every task that is neither new nor executed in such a map. A batch of 1,000
+The ledger keeps the state of every task that has not ended in such a map. A batch of 1,000
 neighbouring range ids is a run: it is set, read and removed with a bisection and one splice, not with 1,000 steps.
 Keyed ids have no neighbours, so each of them is an entry of its own.
 
@@ -18,7 +18,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from heapq import merge
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 from oncekeeper.dedup.ids import Ids, TaskId
@@ -28,6 +30,7 @@ W = TypeVar("W")
 Runs = tuple[tuple[int, int], ...]
 MANY_RUNS = 16
 """From this many runs on, ``set`` and ``remove`` work on a section of the map."""
+_SORTED_AT_ONCE = 8192
 
 
 class RunMap(Generic[V]):
@@ -100,19 +103,27 @@ class RunMap(Generic[V]):
         """Yields all ids with their values in canonical order: runs ascending, then keys ascending.
 
         Keys that follow each other and have an equal value come as one batch."""
+        return batches(self.each_run(), self.each_key())
+
+    def each_run(self) -> Iterator[tuple[tuple[int, int], V]]:
+        """Yields ((start, count), value), ascending."""
         for start, end, value in zip(self._starts, self._ends, self._values, strict=True):
-            yield Ids(((start, end - start),)), value
-        group: list[bytes] = []
-        group_value: V | None = None
-        for key in sorted(self._keyed):
-            value = self._keyed[key]
-            if group and group_value is not None and group_value != value:
-                yield Ids((), tuple(group)), group_value
-                group = []
-            group.append(key)
-            group_value = value
-        if group and group_value is not None:
-            yield Ids((), tuple(group)), group_value
+            yield (start, end - start), value
+
+    def each_key(self) -> Iterator[tuple[bytes, V]]:
+        """Yields (key, value), ascending."""
+        keys = iter(self._keyed)
+        # No other thread can run during a call of ``sorted``, so each call gets only a few keys.
+        parts = [sorted(islice(keys, _SORTED_AT_ONCE)) for _ in range(0, len(self._keyed), _SORTED_AT_ONCE)]
+        for key in merge(*parts):
+            yield key, self._keyed[key]
+
+    def copy(self) -> RunMap[V]:
+        """Returns a map that shares the values with this one. It takes no step in Python for an entry."""
+        other: RunMap[V] = RunMap()
+        other._splice(0, 0, self._starts, self._ends, self._values)
+        other._keyed, other._range_ids = self._keyed.copy(), self._range_ids
+        return other
 
     @contextmanager
     def _section(self, runs: Runs) -> Iterator[RunMap[V]]:
@@ -220,6 +231,16 @@ class RunMap(Generic[V]):
         self._starts[low:high] = starts
         self._ends[low:high] = ends
         self._values[low:high] = values
+
+
+def batches(
+    runs: Iterable[tuple[tuple[int, int], W]], keys: Iterable[tuple[bytes, W]]
+) -> Iterator[tuple[Ids, W]]:
+    """Yields each run as a batch, and then each stretch of keys with an equal value."""
+    for run, value in runs:
+        yield Ids((run,)), value
+    for value, same in groupby(keys, itemgetter(1)):
+        yield Ids((), tuple([key for key, _ in same])), value
 
 
 def in_spans(values: Iterable[W]) -> list[tuple[int, W]]:

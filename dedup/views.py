@@ -18,13 +18,25 @@ from __future__ import annotations
 
 import ctypes
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
 V = TypeVar("V")
 
 PIECE_BYTES = 1 << 20
 """Approximate size of the pieces that a view yields. One piece takes less than a millisecond."""
+
+
+def in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Joins many small parts into pieces. Such parts take longer to make, so these pieces are smaller."""
+    piece = bytearray()
+    for part in parts:
+        piece += part
+        if len(piece) >= PIECE_BYTES // 8:
+            yield bytes(piece)
+            piece.clear()
+    if piece:
+        yield bytes(piece)
 
 
 def untracked(items: list[bytes]) -> list[bytes]:

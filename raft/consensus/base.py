@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from pysyncobj.node import Node
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.consensus.pysyncobj import FOLLOWER, EntryLog, LibraryCore
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.messages import AppendReply, Message
@@ -40,7 +41,7 @@ class StateMachine(Protocol):
 
         A thread reads them while the loop goes on calling ``apply``."""
 
-    def load(self, state: memoryview) -> Callable[[], None]:
+    def load(self, state: ByteReader) -> Callable[[], None]:
         """Reads a state in a thread, and changes nothing.
 
         Returns a function that the loop calls to use that state."""

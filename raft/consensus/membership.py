@@ -36,6 +36,7 @@ from typing import Final
 
 from pysyncobj.node import Node
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.consensus.base import EngineBase, PeerNode, Ports
 from oncekeeper.raft.members import (
     GET_VOTE,
@@ -193,9 +194,8 @@ def with_list(kept: tuple[int, Members], pieces: Iterable[bytes]) -> Iterator[by
     yield from pieces
 
 
-def split_list(state: memoryview) -> tuple[MembersChange | None, memoryview]:
-    """Returns the list of members in a snapshot, if there is one, and the state behind it."""
-    if bytes(state[: len(_MAGIC)]) != _MAGIC:
-        return None, state
-    end = _HEAD.size + _HEAD.unpack_from(state)[1]
-    return decode_change(state[_HEAD.size : end]), state[end:]
+def take_list(state: ByteReader) -> MembersChange | None:
+    """Takes the list of members from the start of a snapshot, if there is one."""
+    if state.peek(len(_MAGIC)) != _MAGIC:
+        return None
+    return decode_change(state.take(state.unpack(_HEAD)[1]))

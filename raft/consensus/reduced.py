@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from oncekeeper.raft.consensus.membership import split_list
+from oncekeeper.raft.consensus.membership import take_list
 from oncekeeper.raft.members import GET_VOTE, STAY, Members, MembersChange, decode_change, encode_change
 from oncekeeper.raft.messages import MEMBERS, TOKEN_END, command
 from oncekeeper.raft.storage.store import open_store
@@ -43,7 +43,7 @@ def keep_only(store: Path, cluster_id: str, kept: Members, configured: Members, 
             known = decode_change(newest[TOKEN_END:]).members
         else:
             snapshot = snapshots.load()
-            stored = None if snapshot is None else split_list(memoryview(snapshot.state))[0]
+            stored = None if snapshot is None else take_list(snapshot.state)
             known = configured if stored is None else stored.members
         staying = tuple(
             replace(member, votes=True, wish=STAY, replaces="")

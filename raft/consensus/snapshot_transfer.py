@@ -27,8 +27,9 @@ from dataclasses import dataclass
 import google_crc32c
 from pysyncobj.node import Node
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.consensus.base import EngineCorrupt, Install, Ports, SnapshotSource
-from oncekeeper.raft.consensus.membership import Memberships, split_list, with_list
+from oncekeeper.raft.consensus.membership import Memberships, take_list, with_list
 from oncekeeper.raft.members import MembersChange
 from oncekeeper.raft.messages import MEMBERS, SNAPSHOT_CHUNK_BYTES, SnapshotChunk, SnapshotReply, StaleTerm
 
@@ -37,7 +38,11 @@ log = logging.getLogger(__name__)
 RETRY_S = 10.0
 RESEND_S = 1.0
 NO_OP_COMMAND = b"\x01"
-_FREED_BYTES = 16 << 20
+_FREED_BYTES = 4 << 20
+LARGE_BYTES = 256 << 20
+"""Above this size, snapshots become rarer in proportion. So the work for them does not grow with the state."""
+RARER_MAX = 8
+"""They become at most so many times rarer, because the journal is in memory, and a start applies all of it."""
 
 
 @dataclass
@@ -54,12 +59,13 @@ class Outgoing:
 
 
 class Incoming:
-    """A snapshot that a leader is sending to us. It is collected in memory, because it is read as a whole."""
+    """A snapshot that a leader is sending to us. It is collected in memory."""
 
     def __init__(self, index: int, term: int, size: int, checksum: int) -> None:
         self.index, self.term, self.size, self.checksum = index, term, size, checksum
         self.offset = 0
         self.checksum_so_far = 0
+        self._freed = 0
         # The kernel clears these pages one by one, when they are first written. Clearing a gigabyte of heap memory
         # at once would stop all threads.
         self._pages = mmap.mmap(-1, max(1, size), flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -71,13 +77,21 @@ class Incoming:
         self.offset = end
         self.checksum_so_far = google_crc32c.extend(self.checksum_so_far, data)
 
+    def reader(self) -> ByteReader:
+        """Returns a reader that frees what it has passed. So the snapshot shrinks while the new state grows."""
+        return ByteReader(lambda at, size: self._pages[at : at + size], self.size, self._free_below)
+
+    def _free_below(self, offset: int) -> None:
+        while self._freed + _FREED_BYTES <= offset:
+            self._pages.madvise(mmap.MADV_DONTNEED, self._freed, _FREED_BYTES)
+            self._freed += _FREED_BYTES
+
     def free(self) -> None:
         """Frees the memory, step by step. A thread must call this, because it takes a while.
 
         Freeing all of it in one step would stop all threads."""
         self.state.release()
-        for at in range(0, len(self._pages), _FREED_BYTES):
-            self._pages.madvise(mmap.MADV_DONTNEED, at, min(_FREED_BYTES, len(self._pages) - at))
+        self._free_below(self.size)
         self._pages.close()
 
 
@@ -92,6 +106,7 @@ class SnapshotTransfer(Memberships):
         self._storing = False
         self._compact_not_before = float("-inf")
         self._applied_bytes = 0  # since the last snapshot
+        self._rarer = 1.0  # follows the size of the last snapshot
         super().__init__(ports)
 
     # --- start ------------------------------------------------------------------------------------------------
@@ -102,8 +117,9 @@ class SnapshotTransfer(Memberships):
         index, term = (stored.index, stored.term) if stored else (1, 0)
         members = None
         if stored:
-            members, state = split_list(memoryview(stored.state))
-            self.machine.load(state)()
+            self._rarer = _rarer(len(stored.state))
+            members = take_list(stored.state)
+            self.machine.load(stored.state)()
         journal = self.log
         if len(journal) == 0:
             journal.add(NO_OP_COMMAND, index, term)
@@ -136,7 +152,11 @@ class SnapshotTransfer(Memberships):
     def _SyncObj__tryLogCompaction(self) -> None:
         # PySyncObj calls this at the end of every tick.
         entries = self.applied_index - self.snapshot_index
-        if entries < self.limits.compact_entries and self._applied_bytes < self.limits.compact_bytes:
+        limits = self.limits
+        if (
+            entries < self._rarer * limits.compact_entries
+            and self._applied_bytes < self._rarer * limits.compact_bytes
+        ):
             return
         if entries > 0 and not self._storing and self.clock() >= self._compact_not_before:
             self.compact()
@@ -151,13 +171,16 @@ class SnapshotTransfer(Memberships):
         )
 
     def _until_stopped(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Yields the pieces, but raises when the replica stops.
+        """Yields the pieces and notes their size, but raises when the replica stops.
 
         Otherwise a stopping node would have to wait until a gigabyte is written."""
+        size = 0
         for piece in pieces:
             if self.stopped:
                 raise InterruptedError("the replica stops")
+            size += len(piece)
             yield piece
+        self._rarer = _rarer(size)
 
     def _store(self, index: int, write: Callable[[], Install], then: Callable[[int], None]) -> None:
         """Calls ``write`` in a thread, makes that snapshot the current one, and then calls ``then(index)``."""
@@ -253,13 +276,13 @@ class SnapshotTransfer(Memberships):
         kept: list[MembersChange | None] = []
 
         def write() -> Install:
-            # Read the state before storing it. If this program cannot read it, our old snapshot must stay.
-            members, state = split_list(arrived.state)
-            kept.append(members)
-            taking_on.append(self.machine.load(state))
-            if state is not arrived.state:
-                state.release()  # otherwise the memory could not be freed
             install = self.snapshots.write(arrived.index, arrived.term, _pieces(arrived.state))
+            # Read the state before the file is installed. If this program cannot read it, our old snapshot must
+            # stay.
+            state = arrived.reader()
+            kept.append(take_list(state))
+            taking_on.append(self.machine.load(state))
+            self._rarer = _rarer(arrived.size)
             arrived.free()
             return install
 
@@ -387,6 +410,10 @@ class SnapshotTransfer(Memberships):
         for node in list(self._outgoing):
             self._end_transfer(node)
         self._learners.clear()
+
+
+def _rarer(snapshot_bytes: int) -> float:
+    return min(max(1, snapshot_bytes / LARGE_BYTES), RARER_MAX)
 
 
 def _pieces(state: memoryview) -> Iterator[memoryview]:

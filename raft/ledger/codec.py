@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 import google_crc32c
 import msgspec
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1
@@ -23,7 +24,6 @@ PROPOSAL_BYTES_MAX = 32 * 1024 * 1024  # 1,048,576 keyed ids are 18 MiB
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")
-_PIECE_BYTES = 1 << 20
 
 _VERSION_BYTE = bytes((PROPOSAL_VERSION,))
 _encoder = msgspec.msgpack.Encoder()
@@ -64,39 +64,39 @@ def decode_proposal(data: bytes) -> Proposal:
 
 def seal_snapshot(body: bytes, version: int) -> bytes:
     """Returns ``body`` behind a header, by which ``open_snapshot`` notices a torn or damaged snapshot."""
-    return b"".join(seal_pieces(len(body), version, lambda: iter((body,))))
+    return b"".join(seal_pieces(version, lambda: iter((body,))))
 
 
-def seal_pieces(size: int, version: int, pieces: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
-    """Like ``seal_snapshot``, but piece by piece, for a body of ``size`` bytes that may not fit into memory.
+def seal_pieces(version: int, pieces: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+    """Like ``seal_snapshot``, but piece by piece, for a body that may not fit into memory.
 
     The header contains the checksum, so ``pieces`` is called twice, and must return equal bytes each time.
     """
-    yield _SNAPSHOT_HEAD.pack(_SNAPSHOT_MAGIC, version, size, _checksum(version, pieces()))
+    yield _SNAPSHOT_HEAD.pack(_SNAPSHOT_MAGIC, version, *_size_and_checksum(version, pieces()))
     yield from pieces()
 
 
-def open_snapshot(data: bytes | memoryview) -> tuple[int, memoryview]:
+def open_snapshot(stored: bytes | memoryview | ByteReader) -> tuple[int, ByteReader]:
     """Returns (version, body) of a sealed snapshot. Raises CodecError if it is torn, damaged or no snapshot."""
+    data = ByteReader.of(stored)
     if len(data) < _SNAPSHOT_HEAD.size:
         raise CodecError(f"a snapshot of {len(data)} bytes is torn: its head alone has {_SNAPSHOT_HEAD.size}")
-    magic, version, length, crc = _SNAPSHOT_HEAD.unpack_from(data)
+    magic, version, length, crc = data.unpack(_SNAPSHOT_HEAD)
     if magic != _SNAPSHOT_MAGIC:
         raise CodecError("not a ledger snapshot: the magic bytes are missing")
-    body = memoryview(data)[_SNAPSHOT_HEAD.size :]
-    if length != len(body):
-        raise CodecError(f"a torn snapshot: the head names {length} bytes of body, {len(body)} are here")
-    if _checksum(version, (body[at : at + _PIECE_BYTES] for at in range(0, length, _PIECE_BYTES))) != crc:
+    if length != len(data):
+        raise CodecError(f"a torn snapshot: the head names {length} bytes of body, {len(data)} are here")
+    if _size_and_checksum(version, data.peek_pieces(length)) != (length, crc):
         raise CodecError("a damaged snapshot: the checksum (CRC32C) does not match")
-    return version, body
+    return version, data
 
 
-def _checksum(version: int, pieces: Iterable[bytes | memoryview]) -> int:
-    """Returns the CRC32C of the body; from version 2 on it covers the version too."""
-    checksum = 0
+def _size_and_checksum(version: int, pieces: Iterable[bytes]) -> tuple[int, int]:
+    """Returns the size and the CRC32C of the body. From version 2 on the checksum covers the version too."""
+    size = checksum = 0
     for piece in pieces:  # in pieces, because no other thread can run during a call
-        checksum = google_crc32c.extend(checksum, piece)
-    return checksum if version == 1 else int(google_crc32c.extend(checksum, bytes((version,))))
+        size, checksum = size + len(piece), google_crc32c.extend(checksum, piece)
+    return size, checksum if version == 1 else google_crc32c.extend(checksum, bytes((version,)))
 
 
 def _short(error: Exception) -> str:

@@ -5,9 +5,13 @@ In production, the functions in raft/ledger/state.py check only the ids that the
 
 from __future__ import annotations
 
+from itertools import chain
+
 from oncekeeper.dedup.claims import Cancelled, Closed, Dead, Held, MergedTask, OpenClaim, Waiting
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, ids_of
+from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.task_states import FAILURES
 from oncekeeper.raft.ledger.state import LEASES_FROM, LedgerCorrupt, LedgerState, TaskValue
 from oncekeeper.raft.ledger.value_table import ValueTable
 
@@ -19,13 +23,19 @@ def check_invariants(state: LedgerState) -> None:
     )
     by_home: dict[tuple[int, int], int] = {}
     held = 0
-    for ids, value in state.states.items():
+    failed = state.states.failed.view()
+    for ids, value in chain(state.states.unended.items(), batches(failed.each_run(), failed.each_key())):
+        is_failed = {each is not None for _, each in state.states.failed.spans(ids)}
+        _require(
+            is_failed == {isinstance(value, FAILURES)}, f"{ids}: {value} is in the wrong map, or in both"
+        )
         count = len(ids)
         numbers[type(value)] += count
         held += count if isinstance(value, Suspect) and value.held_by else 0
         _check_value(state, ids, value)
-        home, key = state.home(value)
-        by_home[id(home), key] = by_home.get((id(home), key), 0) + count
+        if listed := state.home(value):
+            home, key = listed
+            by_home[id(home), key] = by_home.get((id(home), key), 0) + count
     _require(numbers == state.numbers, f"counters {state.numbers} must be {numbers}")
     _require(held == state.held, f"held={state.held} must be {held}")
     _check_indexes(state, by_home)

@@ -21,6 +21,7 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger import queues as ledger_registry
@@ -36,6 +37,7 @@ from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
 from oncekeeper.raft.ledger.renewal import renew
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
 from oncekeeper.raft.ledger.state import (
+    FAILED_APART_SINCE,
     BadInput,
     Counts,
     LedgerCorrupt,
@@ -51,6 +53,7 @@ __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger",
 
 DIGEST_BYTES = 16
 CHECKSUM_ITEMS_MAX = 4000
+CONTAINER_ITEMS = 32  # a container of range ids may take as long as so many other items
 
 # Each function checks its whole command before it changes anything.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
@@ -168,11 +171,11 @@ class Ledger(LedgerReads):
     def freeze(self) -> Iterator[bytes]:
         """Returns a snapshot of the state as it is now, in pieces. Equal states give equal bytes.
 
-        The call itself takes time for the open tasks only, not for the executed ones. Making the pieces takes time
-        in proportion to the whole state, so another thread may do that while entries are applied."""
+        The call itself only copies references. Making the pieces takes time in proportion to the whole state, so
+        another thread may do that while entries are applied."""
         return freeze(self._state).sealed()
 
-    def load(self, data: bytes | memoryview) -> Callable[[], None]:
+    def load(self, data: bytes | memoryview | ByteReader) -> Callable[[], None]:
         """Reads a snapshot, and returns a function that replaces the ledger's state by it.
 
         Another thread may do the reading, because it does not change the ledger. The returned function is fast. It
@@ -197,7 +200,7 @@ class Ledger(LedgerReads):
         """Returns all pieces of ``freeze`` as one."""
         return b"".join(self.freeze())
 
-    def restore(self, data: bytes | memoryview) -> None:
+    def restore(self, data: bytes | memoryview | ByteReader) -> None:
         """Replaces the ledger's state by this snapshot. Raises like ``load``."""
         self.load(data)()
 
@@ -225,8 +228,11 @@ class Ledger(LedgerReads):
 
         For a large state it covers only numbers, such as the index and the counts, and not the ids."""
         state = self._state
-        items = state.states.runs + state.executed.keyed_count + state.tokens.spans + len(state.leases)
+        items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
+        items += state.tokens.spans + len(state.leases)
         items += len(state.values.places) + state.values.starts.total
+        if state.version >= FAILED_APART_SINCE:  # older programs must get the same checksum
+            items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:
             return self.digest()
         numbers = (

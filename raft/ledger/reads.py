@@ -231,13 +231,13 @@ class LedgerReads:
     def suspicions(self, ids: Ids) -> list[tuple[int, Suspect | None]]:
         """Returns (count, suspect or None) for the ids in their order; ``count`` neighbours share one answer."""
         found: list[tuple[int, Suspect | None]] = []
-        for count, value in self._state.states.spans(ids):
+        for count, value in self._state.states.unended.spans(ids):
             found.append((count, value if isinstance(value, Suspect) else None))
         return found
 
     def claims(self, ids: Ids) -> list[tuple[int, OpenClaim | None]]:
         """Returns (count, open claim or None) for the ids in their order."""
-        spans = self._state.states.spans(ids)
+        spans = self._state.states.unended.spans(ids)
         return [(count, value if isinstance(value, OpenClaim) else None) for count, value in spans]
 
     def pasts(self, ids: Ids) -> list[tuple[int, Past]]:
@@ -307,7 +307,7 @@ class LedgerReads:
 
     def retried(self, ids: Ids) -> list[TaskId]:
         """Returns those of the ids that were claimed before, and wait for another attempt."""
-        parts = cut(ids, self._state.states.spans(ids))
+        parts = cut(ids, self._state.states.unended.spans(ids))
         return [
             each for part, _, value in parts if isinstance(value, Waiting) and value.fence for each in part
         ]

@@ -17,8 +17,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Held, Waiting
-from oncekeeper.dedup.ids import Ids, ids_of
+from oncekeeper.dedup.claims import Held
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Advanced,
@@ -34,12 +33,11 @@ from oncekeeper.raft.ledger.commands import (
     SessionOpened,
 )
 from oncekeeper.raft.ledger.leases import close_lease, lapse_leases
-from oncekeeper.raft.ledger.overlaps import note_ends
+from oncekeeper.raft.ledger.retention import retire
 from oncekeeper.raft.ledger.state import (
     LedgerState,
     NodeSeen,
     Session,
-    TaskValue,
     check_name,
     check_number,
     check_text,
@@ -50,8 +48,6 @@ from oncekeeper.raft.ledger.suspects import suspect_claims
 HTTP_BYTES_MAX = 256
 LAPSES_SINCE = 5
 """The first version of the ledger that has ``Lapse``."""
-RETRIES_KEPT_SINCE = 6
-"""The first version of the ledger that never forgets a task that waits for another attempt."""
 
 
 def join(state: LedgerState, command: Join) -> Joined:
@@ -176,40 +172,5 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     state.limits.tick(state.now_ms, state.sessions)
     state.values.tick(state.now_ms)
     state.tokens.retire(state.now_ms)
-    step = state.now_ms // state.FORGET_STEP_MS
-    if step != before // state.FORGET_STEP_MS:
-        _retire(state, step)
+    retire(state, before)
     return Advanced(state.now_ms)
-
-
-def _retire(state: LedgerState, step: int) -> None:
-    """Forgets ids that were executed or closed so long ago that no task log can deliver them again.
-
-    A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
-    forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
-    attempt has left."""
-    note_ends(state)
-    state.executed.retire(state.now_ms)
-    state.values.retire(state.executed.generation_starts)
-    for expired in state.retiring.numbers():
-        if expired >= step:
-            return
-        for part, count, value in list(state.under(state.retiring, expired)):
-            if isinstance(value, Waiting) and value.fence and state.version >= RETRIES_KEPT_SINCE:
-                state.move(part, count, value, replace(value, due_ms=state.now_ms))
-            elif any(state.values.of(part)):
-                _retire_around_places(state, part, value)
-            else:
-                state.forget(part, count, value)
-
-
-def _retire_around_places(state: LedgerState, ids: Ids, value: TaskValue) -> None:
-    """Keeps the tasks that have a place for their value, such as a dead letter that holds back its account."""
-    for task_id in ids:
-        one = ids_of([task_id])
-        if task_id not in state.values.places:
-            state.forget(one, 1, value)
-        elif isinstance(value, Waiting):
-            state.move(one, 1, value, replace(value, due_ms=state.now_ms))
-        else:
-            state.move(one, 1, value, replace(value, at_ms=state.now_ms))

@@ -9,26 +9,37 @@ A field that a later version of the ledger adds must be at the end of ``_Body`` 
 default. It is written only from that version on (``_FIELDS``), so that the bytes and digests of older versions stay
 as they are.
 
-Nearly all bytes of a snapshot are executed keyed ids, 21 bytes each. So ``freeze`` takes only a view of the
-executed set, which takes the same time at any size. Another thread makes the bytes piece by piece, while entries
-are applied.
+``freeze`` runs on the event loop. It takes only views and shallow copies of the tables that grow with the number of
+tasks. Another thread makes their bytes piece by piece, while entries are applied.
+
+    from version 7 on   mark | length | the row (``_Body``, as MessagePack) | failed tasks | executed set
+    before              the row, with the failed tasks and the executed set in it
+
+The row must be in memory as a whole to be decoded. All that follows it is read piece by piece.
 """
 
 from __future__ import annotations
 
+import itertools
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from heapq import merge
 
 import msgspec
 from msgspec.structs import astuple
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.claims import Held
-from oncekeeper.dedup.executed import ExecutedSet, ExecutedView
+from oncekeeper.dedup.executed import ExecutedSet
+from oncekeeper.dedup.failed import FailedMap
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
+from oncekeeper.dedup.runmap import batches
+from oncekeeper.dedup.views import in_pieces
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
 from oncekeeper.raft.ledger.limits import LimitsRow
 from oncekeeper.raft.ledger.state import (
+    FAILED_APART_SINCE,
     Access,
     Firing,
     HandlerClass,
@@ -87,17 +98,13 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
 _FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (29, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
-_SETTINGS_AT = _Body.__struct_fields__.index("settings")
-_EXECUTED_AT = _Body.__struct_fields__.index("executed")
-_ARRAY = struct.Struct(">BH")
 
 BINARY_BYTES_MAX = 2**32 - 1
 """The largest byte string in MessagePack: some 200 million keyed ids.
 
-A larger executed set is written behind the MessagePack data, in which its field is then empty. Before that data
-come a mark and its length. The mark is a byte that MessagePack never uses."""
+Before version 7, only a larger executed set is written behind the row, in which its field is then empty."""
 _APART = struct.Struct(">BQ")
-_APART_MARK = 0xC1
+_APART_MARK = 0xC1  # MessagePack never uses this byte
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[_Body] = msgspec.msgpack.Decoder(_Body)
@@ -106,36 +113,63 @@ _decoder: msgspec.msgpack.Decoder[_Body] = msgspec.msgpack.Decoder(_Body)
 class FrozenState:
     """A ledger's state as it was at one moment. Another thread may turn it into bytes."""
 
-    def __init__(self, version: int, before: bytes, executed: ExecutedView, behind: bytes) -> None:
-        self._version, self._before, self._executed, self._behind = version, before, executed, behind
+    def __init__(self, state: LedgerState, fields: dict[str, list[bytes]]) -> None:
+        """``fields``: the bytes of the row's fields, by name. Those of the large tables are replaced later."""
+        self._version, self._fields = state.version, fields
+        self._unended, self._pasts = state.states.unended.copy(), state.pasts.copy()
+        self._failed, self._executed = state.states.failed.view(), state.executed.view()
+        self._row: tuple[list[bytes], list[bytes]] | None = None
 
     def pieces(self) -> Iterator[bytes]:
         """Yields the bytes, in pieces of about a MiB."""
-        yield self._before
+        before, behind = self._row = self._row or self._encode_row()
+        if self._version < FAILED_APART_SINCE and (size := self._executed.size) <= BINARY_BYTES_MAX:
+            yield from in_pieces((*before, _binary_head(size)))
+            yield from self._executed.pieces()
+            yield from in_pieces(behind)
+            return
+        row = (*before, _binary_head(0), *behind)
+        yield from in_pieces((_APART.pack(_APART_MARK, sum(map(len, row))), *row))
+        if self._version >= FAILED_APART_SINCE:
+            yield from in_pieces(self._failed.pieces())
         yield from self._executed.pieces()
-        yield self._behind
 
     def sealed(self) -> Iterator[bytes]:
         """Yields a snapshot: a header with a checksum (raft/ledger/codec.py), and then the bytes."""
-        size = len(self._before) + self._executed.size + len(self._behind)
-        yield from seal_pieces(size, self._version, self.pieces)
+        yield from seal_pieces(self._version, self.pieces)
         self.free()
 
     def free(self) -> None:
         """Frees what was kept for the pieces. The caller must ask for no more pieces."""
         self._executed.free()
 
+    def _large_fields(self) -> dict[str, list[bytes]]:
+        runs: Iterable[tuple[tuple[int, int], TaskValue]] = self._unended.each_run()
+        keys: Iterable[tuple[bytes, TaskValue]] = self._unended.each_key()
+        if self._version < FAILED_APART_SINCE:
+            runs, keys = merge(runs, self._failed.each_run()), merge(keys, self._failed.each_key())
+        values: dict[TaskValue, int] = {}
+        return {
+            "runs": _array((*run, values.setdefault(value, len(values))) for run, value in runs),
+            "keyed": _array(
+                (ids.keys, values.setdefault(value, len(values))) for ids, value in batches((), keys)
+            ),
+            "values": _array(values),
+            "pasts": _array(self._pasts.items()),
+        }
+
+    def _encode_row(self) -> tuple[list[bytes], list[bytes]]:
+        """Returns the bytes of the row: those before the executed set, and behind it."""
+        large = self._large_fields()
+        fields = [large.get(name, parts) for name, parts in self._fields.items()]
+        at = _Body.__struct_fields__.index("executed")
+        return [_array_head(len(fields)), *itertools.chain(*fields[:at])], [
+            *itertools.chain(*fields[at + 1 :])
+        ]
+
 
 def freeze(state: LedgerState) -> FrozenState:
     """Returns the state as it is now, ready to be turned into bytes. ``state`` may change meanwhile."""
-    values: dict[TaskValue, int] = {}
-    runs: list[tuple[int, int, int]] = []
-    keyed: list[tuple[tuple[bytes, ...], int]] = []
-    for ids, value in state.states.items():
-        number = values.setdefault(value, len(values))
-        runs += [(start, count, number) for start, count in ids.runs]
-        if ids.keys:
-            keyed.append((ids.keys, number))
     body_fields, setting_fields = _FIELDS[state.version]
     body = _Body(
         bloom_seed=state.bloom_seed,
@@ -151,16 +185,15 @@ def freeze(state: LedgerState) -> FrozenState:
         classes=tuple(sorted(state.classes.items())),
         schedules=tuple(sorted(state.schedules.items())),
         proposers=state.tokens.rows(),
-        values=tuple(values),
-        runs=tuple(runs),
-        keyed=tuple(keyed),
+        values=(),
+        runs=(),
+        keyed=(),
         executed=memoryview(b""),
         firings=tuple(firing for _, firing in sorted(state.firings.items())),
         version=state.version,
         limits=state.limits.row(),
         stopped=tuple(state.stopped.items()),
         access=tuple(sorted(state.access.items())),
-        pasts=tuple(state.pasts.items()),
         places=tuple(state.limits.line.places),
         leases=tuple(state.leases[number] for number in sorted(state.leases)),
         leases_given=state.leases_given,
@@ -168,18 +201,22 @@ def freeze(state: LedgerState) -> FrozenState:
         value_places=state.values.row(),
         overlaps=tuple(sorted(state.overlaps.items())),
     )
-    row = list(astuple(body)[:body_fields])
-    row[_SETTINGS_AT] = astuple(state.settings)[:setting_fields]
-    # Together these are the bytes that the encoder would make of the whole row, except for those of the executed
-    # set.
-    fields = [_encoder.encode(field) for field in row]
-    executed = state.executed.view()
-    before = b"".join((_ARRAY.pack(0xDC, len(fields)), *fields[:_EXECUTED_AT]))
-    behind = b"".join(fields[_EXECUTED_AT + 1 :])
-    if executed.size > BINARY_BYTES_MAX:
-        row_bytes = before + _binary_head(0) + behind
-        return FrozenState(state.version, _APART.pack(_APART_MARK, len(row_bytes)) + row_bytes, executed, b"")
-    return FrozenState(state.version, before + _binary_head(executed.size), executed, behind)
+    row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
+    row["settings"] = astuple(state.settings)[:setting_fields]
+    return FrozenState(state, {name: [_encoder.encode(field)] for name, field in row.items()})
+
+
+def _array(items: Iterable[object]) -> list[bytes]:
+    """Returns a MessagePack array in pieces. Other threads can run between two items."""
+    counter = itertools.count()
+    pieces = list(in_pieces(_encoder.encode(item) for item, _ in zip(items, counter, strict=False)))
+    return [_array_head(next(counter)), *pieces]
+
+
+def _array_head(length: int) -> bytes:
+    if length < 16:
+        return bytes((0x90 + length,))
+    return struct.pack(">BH", 0xDC, length) if length < 1 << 16 else struct.pack(">BI", 0xDD, length)
 
 
 def _binary_head(size: int) -> bytes:
@@ -189,22 +226,15 @@ def _binary_head(size: int) -> bytes:
     return struct.pack(">BH", 0xC5, size) if size < 1 << 16 else struct.pack(">BI", 0xC6, size)
 
 
-def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> LedgerState:
+def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     """Returns the state in these bytes. Raises CodecError if they hold none, or that of another cluster."""
-    apart = None
+    failed = FailedMap()
     try:
-        if data[:1] == bytes((_APART_MARK,)):
-            row_at = _APART.size
-            row_end = row_at + _APART.unpack_from(data)[1]
-            data, apart = data[row_at:row_end], data[row_end:]
-        body = _decoder.decode(data)
-        executed = ExecutedSet.restore(body.executed if apart is None else apart)
-    except (
-        struct.error,
-        msgspec.DecodeError,
-        RecursionError,
-        ValueError,
-    ) as error:
+        is_apart = data.peek(1) == bytes((_APART_MARK,))
+        body = _decoder.decode(data.take(data.unpack(_APART)[1] if is_apart else len(data)))
+        numbers = failed.restore(data).items() if body.version >= FAILED_APART_SINCE else ()
+        executed = ExecutedSet.restore(data if is_apart else body.executed)
+    except (msgspec.DecodeError, RecursionError, ValueError) as error:
         # ValueError includes UnicodeDecodeError. The checksum was right, so the bytes are as they were written: by
         # a program with another format, or with a bug.
         raise CodecError(f"the snapshot does not hold a ledger: {error}") from None
@@ -231,6 +261,8 @@ def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> Ledger
     state.firings = {(firing.name, firing.at_ms): firing for firing in body.firings}
     state.tokens.load(body.proposers)
     state.executed = executed
+    state.states.failed = failed
+    state.numbers.update(numbers)
     state.limits.load(body.limits, body.places)
     state.values = ValueTable(body.value_places)
     for ids, by in body.stopped:
@@ -258,15 +290,15 @@ def state_from(data: bytes | memoryview, bloom_seed: int, speaks: int) -> Ledger
 def _load_states(state: LedgerState, body: _Body) -> None:
     runs: list[list[tuple[int, int]]] = [[] for _ in body.values]
     keys: list[list[bytes]] = [[] for _ in body.values]
-    for start, count, number in body.runs:  # in the map's order, so that ``set`` only appends
+    for start, count, number in body.runs:  # in the map's order, so that it only appends
         if not (start >= 1 and 1 <= count <= RANGE_ID_MAX - start + 1):
             raise ValueError(f"run ({start}, {count}) holds what are no ids")
-        state.states.set(Ids(((start, count),)), body.values[number])
+        state.states.change(Ids(((start, count),)), None, body.values[number])
         runs[number].append((start, count))
     for some, number in body.keyed:
         if any(len(key) != KEY_BYTES for key in some):
             raise ValueError(f"a key must have {KEY_BYTES} bytes")
-        state.states.set(Ids((), some), body.values[number])
+        state.states.change(Ids((), some), None, body.values[number])
         keys[number] += some
     for number, value in enumerate(body.values):
         ids = Ids(tuple(runs[number]), tuple(keys[number]))

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 import msgspec
 
+from oncekeeper.dedup import task_states
 from oncekeeper.dedup.claims import (
     Cancelled,
     Closed,
@@ -34,6 +35,7 @@ from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text
 from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.dedup.task_states import TaskStates
 from oncekeeper.raft.ledger.commands import (
     Deleted,
     Event,
@@ -48,10 +50,13 @@ from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.tokens import Tokens
 from oncekeeper.raft.ledger.value_table import LEAD_FAILED, ValueTable
 
-TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
+TaskValue = task_states.TaskValue
 
 STOPPED_SINCE = 2
 """The first version of the ledger that remembers which running tasks were cancelled."""
+FAILED_APART_SINCE = 7
+"""The first version of the ledger in which failed tasks (dedup/failed.py) do not count for ``entries_max``, are
+forgotten a few at a time, and have their own part of a snapshot."""
 LEASES_FROM = 1 << 48
 """The numbers of sessions are below this, and those of leases above it."""
 NAME_CHARS_MAX = 256
@@ -79,7 +84,7 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     command_ids_max: int = 1_048_576
     commands_max: int = 4096  # in one proposal
     session_claims_max: int = 4_194_304  # open claims of one session, in ids
-    entries_max: int = 8_388_608  # runs and keys that are neither new nor executed
+    entries_max: int = 8_388_608  # see LedgerState.entries
     sessions_max: int = 1024
     nodes_max: int = 4096  # nodes whose incarnation is remembered; the earliest to join is forgotten first
     range_ids_max: int = 1_048_576  # in one AllocateIds
@@ -258,7 +263,7 @@ class LedgerState:
         self.lease_of: dict[str, int] = {}
         self.leases_given = 0
         self.codes: dict[bytes, WorkerCode] = {}
-        self.states: RunMap[TaskValue] = RunMap()
+        self.states = TaskStates()
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         self.open: dict[int, Held] = {}
         self.suspects: dict[str, Held] = {}  # by the node that had the claim
@@ -283,7 +288,7 @@ class LedgerState:
             settings.proposer_idle_ms,
         )
         self.events: list[Event] = []  # events of the proposal that is being applied
-        self.retiring = Held()  # waiting, dead and cancelled ids, by the step in which they expire
+        self.retiring = Held()  # waiting ids, by the step in which they expire
         self.numbers: dict[type[TaskValue], int] = {
             OpenClaim: 0,
             Suspect: 0,
@@ -327,7 +332,7 @@ class LedgerState:
         if old is not None:
             self._leave(count, old)
             self._uncharge(ids, old)
-        self.states.set(ids, new)
+        self.states.change(ids, old, new)
         self.enter(ids, count, new)
         if old is not None:
             self._tidy(old)
@@ -351,7 +356,7 @@ class LedgerState:
 
     def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
         """Changes the evidence about suspects, or who holds them for a person. The fence stays the same."""
-        self.states.set(ids, new)
+        self.states.unended.set(ids, new)
         self.suspects_version += 1
         self.held += count * (bool(new.held_by) - bool(old.held_by))
         if new.held_by and self.stopped:
@@ -361,7 +366,7 @@ class LedgerState:
         """Marks ``ids``, which have the value ``old``, as executed. For ``count``, see ``move``."""
         self._leave(count, old)
         self._uncharge(ids, old)
-        removed = self.states.remove(ids)
+        removed = self.states.unended.remove(ids)
         if self.stopped:
             self.stopped.remove(ids)
         if self.pasts:
@@ -378,7 +383,7 @@ class LedgerState:
     def forget(self, ids: Ids, count: int, old: TaskValue) -> None:
         """Makes ``ids``, which have the value ``old``, new again, because their retention is over."""
         self._leave(count, old)
-        self.states.remove(ids)
+        self.states.change(ids, old, None)
         if self.pasts:
             self.pasts.remove(ids)
 
@@ -402,19 +407,18 @@ class LedgerState:
                 self.held += count
             if new.node not in self.suspects:
                 self.suspects[new.node] = Held()
-        held, key = self.home(new)
-        held.add(key, ids, count)
+        if home := self.home(new):
+            home[0].add(home[1], ids, count)
 
     def _leave(self, count: int, old: TaskValue) -> None:
         kind = type(old)
         self.numbers[kind] -= count
-        held, key = self.home(old)
-        remain = held.drop(key, count)
+        remain = home[0].drop(home[1], count) if (home := self.home(old)) else 0
         if isinstance(old, Suspect):
             self.suspects_version += 1
             if old.held_by:
                 self.held -= count
-            if held.count == 0:
+            if self.suspects[old.node].count == 0:
                 del self.suspects[old.node]
         if remain < 0 or self.numbers[kind] < 0:
             raise LedgerCorrupt(f"{count} ids leave {old}, which holds fewer")
@@ -424,8 +428,10 @@ class LedgerState:
         if self.limits.charged and type(old) is OpenClaim:
             self.events += map(LimitChanged, self.limits.release(ids))
 
-    def home(self, value: TaskValue) -> tuple[Held, int]:
-        """Returns the index that lists the ids with this value, and the number under which it does."""
+    def home(self, value: TaskValue) -> tuple[Held, int] | None:
+        """Returns the index that lists the ids with this value, and the number under which it does.
+
+        No index lists failed tasks."""
         kind = type(value)
         if kind is OpenClaim:
             return self.open[value.session], value.fence  # type: ignore[union-attr]
@@ -433,14 +439,16 @@ class LedgerState:
             return self.suspects[value.node], value.fence  # type: ignore[union-attr]
         if kind is MergedTask:
             return self.merged, value.merge  # type: ignore[union-attr]
-        return self.retiring, self.expiry_step(value)  # type: ignore[arg-type]
+        if isinstance(value, Waiting):
+            return self.retiring, (value.due_ms + self.settings.closed_retention_ms) // self.FORGET_STEP_MS
+        return None
 
     def _tidy(self, old: TaskValue) -> None:
         """Shortens the list that contained ids with the value ``old``, if most of its ids have left."""
         if isinstance(old, Suspect) and old.node not in self.suspects:
             return
-        held, key = self.home(old)
-        if held.wasteful(key):
+        if (home := self.home(old)) and home[0].wasteful(home[1]):
+            held, key = home
             held.relist(key, [part for part, _, _ in self.under(held, key)])
 
     def under(self, held: Held, key: int) -> Iterator[tuple[Ids, int, TaskValue]]:
@@ -448,17 +456,17 @@ class LedgerState:
 
         The index may list ids that have left; the map of states decides."""
         listed = merged(held.parts(key))
-        for part, count, value in cut(listed, self.states.spans(listed)):
-            if value is not None:
-                at, number = self.home(value)
-                if at is held and number == key:
-                    yield part, count, value
-
-    def expiry_step(self, value: Waiting | Dead | Cancelled) -> int:
-        since = value.due_ms if isinstance(value, Waiting) else value.at_ms
-        return (since + self.settings.closed_retention_ms) // self.FORGET_STEP_MS
+        for part, count, value in cut(listed, self.states.unended.spans(listed)):
+            if value is not None and self.home(value) == (held, key):
+                yield part, count, value
 
     # --- questions --------------------------------------------------------------------------------------------
+
+    @property
+    def entries(self) -> int:
+        """How many runs and keys count for ``entries_max``."""
+        failed = 0 if self.version >= FAILED_APART_SINCE else self.states.failed.entries
+        return self.states.unended.runs + failed
 
     def holder(self, number: int) -> Session | WorkerLease | None:
         """Returns the live session or lease with this number."""
@@ -529,7 +537,7 @@ class LedgerState:
 
     def check_room(self, field: str, ids: Ids) -> None:
         """Raises BadInput if the ledger might have too many entries with ``ids``."""
-        entries = self.states.runs + len(ids.runs) + len(ids.keys)
+        entries = self.entries + len(ids.runs) + len(ids.keys)
         if entries > self.settings.entries_max:
             reject(f"{field}: the ledger would hold {entries} entries, more than entries_max="
                    f"{self.settings.entries_max}: settle, rule or wait first")  # fmt: skip

@@ -136,7 +136,7 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
         elif other.rule.unique != rule.unique:
             # The handler's rule has changed. The other task may have started, or have arguments that are too old.
             other.is_open, place.is_open = False, True
-        elif state.states.runs + values.ended.runs < state.settings.entries_max // 2:
+        elif state.entries + values.ended.runs < state.settings.entries_max // 2:
             return _merge(state, place, other)  # the other half of the entries is for claims
     values.add(place)
     if rule.debounce_ms and place.was_claimed:

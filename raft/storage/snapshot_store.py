@@ -10,8 +10,8 @@ checked.
     file     magic 8 | version u32 | header length u32 | cluster 16 | last index u64 | last term u64
              | body length u64 | body CRC32C u32 | header CRC32C u32 | body
 
-The body may have gigabytes, and there is no limit on its size. So it is written, checked and sent in pieces: no
-step takes long, and the body never has to be in memory as a whole.
+The body may have gigabytes, and there is no limit on its size. So it is written, checked, read and sent in
+pieces: no step takes long, and the body never has to be in memory as a whole.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from struct import Struct
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from typing import NamedTuple
 from google_crc32c import extend as crc32c_extend
 from google_crc32c import value as crc32c
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.storage.files import OS_FILES, File, Files
 from oncekeeper.raft.storage.journal import RaftJournal
 
@@ -106,7 +108,7 @@ class Snapshot:
 
     index: int
     term: int
-    state: bytes | memoryview
+    state: ByteReader
 
 
 class SnapshotStore:
@@ -194,14 +196,18 @@ class SnapshotStore:
     def load(self) -> Snapshot | None:
         """Returns the snapshot after checking every byte, or None if there is none.
 
-        Raises SnapshotDamaged, SnapshotRefused."""
-        if not self._files.exists(self.path):
+        The caller must read its state before another snapshot is installed. Raises SnapshotDamaged,
+        SnapshotRefused."""
+        header = self.header()
+        if header is None:
             return None
-        data = self._files.read(self.path)
-        header = self._decode_header(self.path, data[: _HEADER.size], len(data))
-        body = memoryview(data)[_HEADER.size :]
-        self._check(header, (body[at : at + _PIECE_BYTES] for at in range(0, len(body), _PIECE_BYTES)))
-        return Snapshot(header.last_index, header.last_term, body)
+        state = ByteReader(self._read_body, header.body_bytes)
+        self._check(header, state.peek_pieces(len(state)))
+        return Snapshot(header.last_index, header.last_term, state)
+
+    def _read_body(self, offset: int, size: int) -> bytes:
+        with closing(self._files.open(self.path)) as file:
+            return file.pread(size, _HEADER.size + offset)
 
     def reader(self) -> SnapshotReader | None:
         """Checks every byte of the present snapshot, and returns a reader for it. None if there is no snapshot.

@@ -13,7 +13,7 @@ from oncekeeper.chaos.simulation.machines.disk import Loss
 from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.node.history.model import TaskOutput
 from oncekeeper.raft.storage.journal import RaftJournal
-from oncekeeper.raft.storage.snapshot_store import Snapshot, SnapshotStore
+from oncekeeper.raft.storage.snapshot_store import SnapshotStore
 from tests.support.powerloss import PowerLossRecorder, Recording
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -146,5 +146,6 @@ def test_journal_snapshot_and_history_of_a_node_survive(tmp_path: Path) -> None:
     )
     left = recording.rebuild(tmp_path / "cut", loss=Loss.ALL)
     assert RaftJournal.open(left / "raft/journal")[:] == [(b"kept", 1, 1)]
-    assert SnapshotStore(left / "raft/snapshots").load() == Snapshot(1, 1, b"state")
+    snapshot = SnapshotStore(left / "raft/snapshots").load()
+    assert (snapshot.index, snapshot.term, bytes(snapshot.state)) == (1, 1, b"state")
     assert HistoryFile(left / "history.db").outputs("1") == [TaskOutput("1", 7, 1, 1000, ())]

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.dedup.ranges import CONTAINER_IDS, RangeSet
 from oncekeeper.dedup.runmap import MANY_RUNS, RunMap, in_spans
@@ -55,4 +56,4 @@ def test_the_set_has_the_same_bytes_in_whatever_order_its_ids_came() -> None:
     saved = b"".join(scattered.snapshot())
     assert saved == b"".join(in_order.snapshot())
     assert len(saved) > 2 * CONTAINER_IDS // 8
-    assert RangeSet.restore(memoryview(saved), 0)[0].count == len(plain)
+    assert RangeSet.restore(ByteReader.of(saved)).count == len(plain)

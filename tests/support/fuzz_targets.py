@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, cast
 
 import msgspec
@@ -143,6 +144,12 @@ class Directory(dict[str, bytes]):
 
     def read(self, path: str) -> bytes:
         return self[path.rpartition("/")[2]]
+
+    def open(self, path: str) -> SimpleNamespace:
+        data = self.read(path)
+        return SimpleNamespace(
+            pread=lambda size, at: data[at : at + size], size=data.__len__, close=lambda: None
+        )
 
 
 MARK: Final = segments.Mark(1, 1, 0, 0).encode().ljust(2 * segments.MARK_SLOT_BYTES, b"\0")

@@ -46,7 +46,8 @@ LINES: Sequence[Sequence[str]] = (
     ("worker",),
     ("oncekeeper", "raft/consensus", "raft/ledger", "raft/proposals.py", "raft/transport"),
     ("raft/members.py",),
-    ("dedup", "raft/messages.py", "raft/storage"),
+    ("raft/messages.py", "raft/storage"),
+    ("dedup",),
     ("oncekeeper/host/systems.py",),
 )
 """Imports run down this page: a file may import from the lines below its own, and from its own folder."""

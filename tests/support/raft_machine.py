@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.members import Member, Members
 
 
@@ -35,8 +36,8 @@ class TallyMachine:
     def freeze(self) -> list[bytes]:
         return [self.snapshot()]
 
-    def load(self, state: memoryview) -> Callable[[], None]:
-        applied, items = msgspec.msgpack.decode(state, type=tuple[int, list[tuple[bytes, int]]])
+    def load(self, state: ByteReader) -> Callable[[], None]:
+        applied, items = msgspec.msgpack.decode(bytes(state), type=tuple[int, list[tuple[bytes, int]]])
 
         def take_on() -> None:
             self.applied, self.counts = applied, dict(items)

@@ -6,6 +6,7 @@ or alter messages. Time moves only to the next thing that is due.
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -13,6 +14,7 @@ from typing import Any
 
 import google_crc32c
 
+from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.consensus.base import Limits, Ports, Timings
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.members import Member, Members
@@ -112,10 +114,12 @@ class MemorySnapshots:
         self.current: Snapshot | None = None
 
     def load(self) -> Snapshot | None:
-        return self.current
+        return self.current and dataclasses.replace(
+            self.current, state=ByteReader.of(bytes(self.current.state))
+        )
 
     def write(self, index: int, term: int, pieces: Iterable[bytes | memoryview]) -> Callable[[], None]:
-        snapshot = Snapshot(index, term, b"".join(pieces))
+        snapshot = Snapshot(index, term, ByteReader.of(b"".join(pieces)))
 
         def install() -> None:
             self.current = snapshot

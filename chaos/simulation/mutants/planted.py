@@ -57,8 +57,9 @@ from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
 from oncekeeper.raft.consensus.replication import Replication
-from oncekeeper.raft.ledger import claims, ledger, limits, overlaps, schedules, sessions, suspects
+from oncekeeper.raft.ledger import claims, limits, overlaps, schedules, sessions, suspects
 from oncekeeper.raft.ledger.limits import LimitTable
+from oncekeeper.raft.ledger.snapshot import FrozenState
 from oncekeeper.raft.replica import Replica
 from oncekeeper.raft.storage import store
 from oncekeeper.raft.storage.journal import RaftJournal
@@ -215,10 +216,10 @@ PLANTS = (
         "snapshot-without-retries",
         "a snapshot lacks the tasks that wait for another attempt",
         edit(
-            ledger,
-            "freeze",
-            "for ids, value in state.states.items():",
-            "for ids, value in [e for e in state.states.items() if type(e[1]).__name__ != 'Waiting']:",
+            FrozenState,
+            "_large_fields",
+            "values: dict[TaskValue, int] = {}",
+            "values, runs, keys = {}, *([e for e in s if type(e[1]).__name__ != 'Waiting'] for s in (runs, keys))",
         ),
     ),
     Plant(
@@ -274,7 +275,7 @@ PLANTS = (
     Plant(
         "children-ignored",
         "a task that waits for a flow does not wait for what the parent submitted",
-        edit(FlowWalk, "_take_in", "list(children.listed)", "[]"),
+        edit(FlowWalk, "_take_in", "children.listed", "[]"),
         {"dependents": True},
     ),
     Plant(

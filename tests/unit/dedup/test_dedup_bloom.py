@@ -9,6 +9,7 @@ import mmh3
 import pytest
 
 from oncekeeper.dedup.bloom import BloomFilter, bits_and_probes, hash_keys
+from oncekeeper.dedup.byte_reader import ByteReader
 
 SEED = 0x1234_5678_9ABC_DEF0
 
@@ -77,4 +78,4 @@ def test_a_size_that_cannot_be_is_refused(capacity: int, rate: float) -> None:
 )
 def test_bytes_that_are_no_filter_are_refused(data: bytes) -> None:
     with pytest.raises(ValueError, match="Bloom filter"):
-        BloomFilter.restore(data)
+        BloomFilter.restore(ByteReader.of(data), len(data))

@@ -77,8 +77,9 @@ def test_a_number_of_more_than_64_bits_is_refused_before_it_travels() -> None:
 
 
 def test_a_sealed_snapshot_opens() -> None:
-    assert open_snapshot(seal_snapshot(b"body", 1)) == (1, b"body")
-    assert open_snapshot(seal_snapshot(b"", 1)) == (1, b"")
+    for body in (b"body", b""):
+        version, found = open_snapshot(seal_snapshot(body, 1))
+        assert (version, bytes(found)) == (1, body)
 
 
 def test_every_torn_or_damaged_snapshot_is_refused() -> None:

@@ -294,3 +294,16 @@ def test_a_process_that_was_stopped_reads_before_it_stands():
     net.run(5)
     assert net.leaders() == [leader]
     assert {n.engine.term for n in net.nodes.values()} == {term}
+
+
+@pytest.mark.parametrize(("size", "entries"), [(500, 10), (3000, 30), (100_000, 80)])
+def test_a_large_snapshot_is_written_less_often_in_proportion_and_within_a_bound(monkeypatch, size, entries):
+    monkeypatch.setattr("oncekeeper.raft.consensus.snapshot_transfer.LARGE_BYTES", 1000)
+    net = Net(limits=Limits(compact_entries=10, tail_entries=2))
+    leader = net.elect()
+    net[leader].machine.freeze = lambda: [bytes(size)]
+    indexes = set()
+    for number in range(100):
+        net.propose(leader, b"%d" % number)
+        indexes.add(net[leader].engine.snapshot_index)
+    assert sorted(indexes)[:3] == [1, 11, 11 + entries]

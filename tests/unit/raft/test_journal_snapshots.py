@@ -29,6 +29,11 @@ def write(store: SnapshotStore, snapshot: Snapshot) -> Callable[[], None]:
     return store.write(snapshot.index, snapshot.term, [state[:7], state[7:7], state[7:]])
 
 
+def loaded(store: SnapshotStore) -> Snapshot | None:
+    found = store.load()
+    return found and Snapshot(found.index, found.term, bytes(found.state))
+
+
 def stored(snapshot: Snapshot = OLD, cluster_id: str = "") -> tuple[SimulatedFiles, SnapshotStore]:
     files = SimulatedFiles()
     store = SnapshotStore("/raft", files=files, cluster_id=cluster_id)
@@ -52,7 +57,7 @@ def test_a_power_loss_at_any_point_of_writing_leaves_the_old_or_the_new_one_whol
                 finished = True
             except PowerLost:
                 pass
-            left = SnapshotStore("/raft", files=files.after_power_loss(seed)).load()
+            left = loaded(SnapshotStore("/raft", files=files.after_power_loss(seed)))
             assert left == NEW if finished else left in (OLD, NEW)
         if finished:
             assert step > 5
@@ -71,14 +76,14 @@ def test_a_snapshot_that_does_not_fit_on_the_disk_gives_back_what_it_took() -> N
     with pytest.raises(OSError, match="No space"):
         store.write(20, 2, pieces())
     assert files.list("/raft") == before
-    assert store.load() == OLD
+    assert loaded(store) == OLD
 
 
 def test_what_a_dead_process_had_begun_is_removed_at_start() -> None:
     files, store = stored()
     write(store, NEW)
     assert "snapshot.written.new" in files.list("/raft")
-    assert SnapshotStore("/raft", files=files).load() == OLD
+    assert loaded(SnapshotStore("/raft", files=files)) == OLD
     assert files.list("/raft") == ["snapshot"]
 
 
@@ -88,7 +93,7 @@ def test_a_failed_write_leaves_the_old_snapshot(operation: str) -> None:
     files.fail_next(operation, errno.ENOSPC)
     with pytest.raises(OSError, match="No space"):
         write(store, NEW)()
-    assert store.load() == OLD
+    assert loaded(store) == OLD
 
 
 def test_every_flipped_bit_is_seen() -> None:
@@ -121,7 +126,7 @@ def test_an_older_snapshot_never_takes_the_place_of_a_later_one() -> None:
     _, store = stored(NEW)
     with pytest.raises(ValueError, match="snapshot 10 would replace the later 20"):
         write(store, OLD)()
-    assert store.load() == NEW
+    assert loaded(store) == NEW
 
 
 def test_a_reader_keeps_its_file_while_a_newer_snapshot_is_installed() -> None:

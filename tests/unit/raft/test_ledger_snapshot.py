@@ -64,7 +64,11 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver.do(Claim(session, run_of(600, 2), lease=lease))
     driver.do(PutSchedule("apart", Timetable("every 1s", "", "h", "q", b"{}"), "hand", "ann", 1, "skip"))
     stored = driver.ledger.snapshot()
-    assert all(msgspec.msgpack.decode(open_snapshot(stored)[1])), "a table is empty"
+    body = open_snapshot(stored)[1]
+    row = msgspec.msgpack.decode(body.take(body.unpack(snapshot._APART)[1]))
+    assert [field for field in row if not field] == [b""], (
+        "a table is empty"
+    )  # the executed set follows the row
     restored = Ledger(3)
     restored.restore(stored)
     restored.check_invariants()
@@ -90,7 +94,7 @@ def test_ledgers_that_differ_in_anything_differ_in_their_digest() -> None:
 def test_a_snapshot_of_before_there_were_firings_still_reads() -> None:
     driver = full()
     driver.do(Launched("s", 60_000))
-    body = msgspec.msgpack.decode(open_snapshot(driver.ledger.snapshot())[1])
+    body = msgspec.msgpack.decode(bytes(open_snapshot(driver.ledger.snapshot())[1]))
     assert body.pop() == []
     assert body[1].pop() == LedgerSettings().firings_max
     restored = Ledger(3)

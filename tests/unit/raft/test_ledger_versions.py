@@ -74,7 +74,7 @@ def test_a_raised_ledger_is_restored_with_its_version() -> None:
 def test_a_snapshot_whose_head_and_body_name_different_versions_is_refused() -> None:
     _, body = open_snapshot(raised().ledger.snapshot())
     with pytest.raises(CodecError, match="the snapshot's head says version 1, its body says 2"):
-        Ledger(3).restore(seal_snapshot(body, 1))
+        Ledger(3).restore(seal_snapshot(bytes(body), 1))
 
 
 def test_from_version_2_on_a_node_joins_only_with_a_program_that_speaks_the_ledgers_version() -> None:

@@ -54,8 +54,9 @@ def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
     cluster = json.loads((tmp_path / "oncekeeper-data/cluster.json").read_text())
     raft, ledger = tmp_path / "oncekeeper-data/nodes/n1/raft", Ledger(cluster["bloom_seed"])
     if snapshot := SnapshotStore(raft / "snapshots", cluster_id=cluster["cluster_id"]).load():
+        stored = bytes(snapshot.state)
         ledger.restore(snapshot.state)
-        assert ledger.snapshot() == snapshot.state
+        assert ledger.snapshot() == stored
     journal = RaftJournal.open(str(raft / "journal"), cluster_id=cluster["cluster_id"])
     try:
         for command, index, _ in journal[:]:

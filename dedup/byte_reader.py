@@ -1,0 +1,54 @@
+"""Reads a snapshot from its start to its end, so that its bytes need not be in memory beside the state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from struct import Struct
+from typing import Any
+
+from oncekeeper.dedup.views import PIECE_BYTES
+
+
+class ByteReader:
+    """Reads ``size`` bytes, which ``read(offset, size)`` fetches. Its length is the number of bytes not taken yet.
+
+    ``passed`` is called with an offset below which nothing will be read again."""
+
+    def __init__(
+        self, read: Callable[[int, int], bytes], size: int, passed: Callable[[int], None] | None = None
+    ) -> None:
+        self._read, self._size, self._passed = read, size, passed
+        self._at = 0
+
+    @classmethod
+    def of(cls, data: bytes | memoryview | ByteReader) -> ByteReader:
+        if isinstance(data, ByteReader):
+            return data
+        return cls(lambda at, size: bytes(data[at : at + size]), len(data))
+
+    def __len__(self) -> int:
+        return self._size - self._at
+
+    def __bytes__(self) -> bytes:
+        return self.peek(len(self))
+
+    def peek(self, size_max: int, skip: int = 0) -> bytes:
+        """Returns the bytes that follow the next ``skip`` ones, and takes none."""
+        return self._read(self._at + skip, min(size_max, len(self) - skip))
+
+    def peek_pieces(self, size: int) -> Iterator[bytes]:
+        """Yields the next ``size`` bytes in pieces, and takes none."""
+        return (self.peek(min(PIECE_BYTES, size - at), at) for at in range(0, size, PIECE_BYTES))
+
+    def take(self, size: int) -> bytes:
+        """Returns the next ``size`` bytes. Raises ValueError if there are fewer."""
+        if size > len(self):
+            raise ValueError(f"the bytes end early: {size} more are needed, and {len(self)} are left")
+        data = self._read(self._at, size)
+        self._at += size
+        if self._passed is not None:
+            self._passed(self._at)
+        return data
+
+    def unpack(self, layout: Struct) -> tuple[Any, ...]:
+        return layout.unpack(self.take(layout.size))

@@ -1,0 +1,206 @@
+"""The tasks that have ended without being executed: dead letters, and cancelled, expired and closed tasks.
+
+The ledger remembers them for weeks, so there may be millions. This map answers as a ``RunMap`` does, but keeps its
+entries as bytes (dedup/sorted_records.py). An entry is a key, or a run of range ids with an equal state. The name
+of a run's record is (end, start), so the first record from an id on is the only one that can hold this id. Runs
+that touch have unequal states, so equal content has exactly one representation.
+
+Nearly all ids that are looked up are those of new tasks, and need no search. Their range ids lie above all entries.
+For keys, a bitmap tells with which prefixes the entries begin. Unlike a Bloom filter it can forget a key.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import cached_property, lru_cache
+from itertools import islice
+from struct import Struct
+
+import msgspec
+from bitarray import bitarray
+from msgspec.structs import replace
+
+from oncekeeper.dedup.bloom import clear_bits
+from oncekeeper.dedup.byte_reader import ByteReader
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead
+from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, TaskId, ids_of, joined
+from oncekeeper.dedup.runmap import Runs, extend
+from oncekeeper.dedup.sorted_records import NAME_BYTES, TIME_BYTES, RecordsView, SortedRecords, name_of
+
+Failure = Dead | Cancelled | Closed
+
+_RUN = Struct(">QQ")  # end (exclusive), start
+_PREFIX_BITS = 25  # 4 MiB; with two million keys here, 6 % of all others need a search
+_SHIFT = 8 * NAME_BYTES - _PREFIX_BITS
+_BEYOND = RANGE_ID_MAX + 2
+_encode = msgspec.msgpack.Encoder().encode
+_decoder: msgspec.msgpack.Decoder[Failure] = msgspec.msgpack.Decoder(Failure)
+
+
+class FailedMap:
+    def __init__(self) -> None:
+        self._runs = SortedRecords()
+        self._keys = SortedRecords()
+        self._end = 0  # no range id from here on has an entry
+        self.entries = 0
+
+    @cached_property
+    def _prefixes(self) -> bitarray:
+        return clear_bits(1 << _PREFIX_BITS)
+
+    def get(self, task_id: TaskId) -> Failure | None:
+        return self.spans(ids_of((task_id,)))[0][1]
+
+    def spans(self, ids: Ids) -> list[tuple[int, Failure | None]]:
+        """Returns the states of ``ids`` in their order, as (count, state). Neighbouring spans differ."""
+        spans = self._read_runs(ids.runs) if ids.runs else []
+        at = 0
+        for position in (
+            self._prefixes[_prefixes_of(ids.keys)].search(1) if ids.keys and self._keys.count else ()
+        ):
+            if (record := self._keys.get(ids.keys[position])) is None:
+                continue
+            if at < position:
+                extend(spans, position - at, None)
+            extend(spans, 1, _state_in(record[NAME_BYTES:]))
+            at = position + 1
+        if at < len(ids.keys):
+            extend(spans, len(ids.keys) - at, None)
+        return spans
+
+    def add(self, ids: Ids, state: Failure) -> None:
+        """Adds ids. None of them may be here already, and none may be in the batch twice."""
+        tail = state.at_ms.to_bytes(TIME_BYTES) + _encode(replace(state, at_ms=0))
+        if ids.keys:
+            self._keys.add([key + tail for key in ids.keys])
+            self._prefixes[_prefixes_of(ids.keys)] = 1
+        if ids.runs:
+            alike = [record for record in self._touching(ids.runs) if record[NAME_BYTES:] == tail]
+            self._runs.remove(map(name_of, alike))
+            runs = joined([*ids.runs, *map(_run_in, alike)])
+            self._runs.add([_RUN.pack(start + count, start) + tail for start, count in runs])
+            self._end = max(self._end, sum(runs[-1]))
+        self._count()
+
+    def remove(self, ids: Ids) -> None:
+        self._keys.remove(ids.keys)
+        for prefix in _prefixes_of(ids.keys):
+            following = islice(self._keys.onwards((prefix << _SHIFT).to_bytes(NAME_BYTES)), 1)
+            self._prefixes[prefix] = _prefixes_of(map(name_of, following)) == [prefix]
+        for start, count in ids.runs:
+            end, rests = start + count, []
+            records = list(self._within(start, end))
+            for record in records:
+                high, low = _RUN.unpack_from(record)
+                if low < start:
+                    rests.append(_RUN.pack(start, low) + record[NAME_BYTES:])
+                if end < high:
+                    rests.append(_RUN.pack(high, end) + record[NAME_BYTES:])
+            self._runs.remove(map(name_of, records))
+            self._runs.add(rests)
+        self._count()
+
+    def older(self, before_ms: int, entries_max: int) -> list[tuple[Ids, Failure]]:
+        """Returns the first entries, in canonical order, of the tasks that ended before this time. Those with an
+        equal state come as one batch."""
+        time = max(0, before_ms).to_bytes(TIME_BYTES)
+        found: dict[bytes, tuple[list[tuple[int, int]], list[bytes]]] = {}
+        runs = list(islice(self._runs.older(time), entries_max))
+        for record in runs:
+            found.setdefault(record[NAME_BYTES:], ([], []))[0].append(_run_in(record))
+        for record in islice(self._keys.older(time), entries_max - len(runs)):
+            found.setdefault(record[NAME_BYTES:], ([], []))[1].append(name_of(record))
+        return [(Ids(tuple(some), tuple(keys)), _state_in(tail)) for tail, (some, keys) in found.items()]
+
+    def view(self) -> FailedView:
+        return FailedView(self._runs.view(), self._keys.view())
+
+    def restore(self, data: ByteReader) -> Counter[type[Failure]]:
+        """Fills an empty map from the pieces of a view. Returns how many ids have each kind of state.
+
+        Raises ValueError or msgspec.DecodeError on damaged bytes."""
+        numbers = Counter[type[Failure]]()
+        for records in self._runs.restore(data):
+            for (start, count), kind in zip(map(_run_in, records), _kinds(records), strict=True):
+                if not max(1, self._end) <= start < start + count < _BEYOND:
+                    raise ValueError(f"run ({start}, {count}) overlaps another, or holds what are no ids")
+                self._end = start + count
+                numbers[kind] += count
+        for records in self._keys.restore(data):
+            numbers.update(_kinds(records))
+            self._prefixes[_prefixes_of(map(name_of, records))] = 1
+        self._count()
+        return numbers
+
+    def _count(self) -> None:
+        self.entries = self._runs.count + self._keys.count
+
+    def _read_runs(self, runs: Runs) -> list[tuple[int, Failure | None]]:
+        spans: list[tuple[int, Failure | None]] = []
+        free_from, free_to = self._end, _BEYOND  # ids without an entry; the next run usually lies there, too
+        unknown = 0  # ids without an entry that are not in ``spans`` yet
+        for start, count in runs:
+            at, end = start, start + count
+            if not (free_from <= start and end <= free_to) and 0 <= start < self._end:
+                free_from, free_to = start, _BEYOND
+                for record in self._runs.onwards(_RUN.pack(start + 1, 0)):
+                    high, low = _RUN.unpack_from(record)
+                    if max(low, at) >= end:
+                        free_to = low
+                        break
+                    if unknown := unknown + max(0, low - at):
+                        extend(spans, unknown, None)
+                    extend(spans, min(high, end) - max(low, at), _state_in(record[NAME_BYTES:]))
+                    at, free_from, unknown = min(high, end), high, 0
+            unknown += end - at
+        if unknown:
+            extend(spans, unknown, None)
+        return spans
+
+    def _within(self, start: int, end: int) -> Iterator[bytes]:
+        """Yields the records that hold any of the ids ``start .. end - 1``."""
+        for record in self._runs.onwards(_RUN.pack(start + 1, 0)) if start < self._end else ():
+            if _RUN.unpack_from(record)[1] >= end:
+                return
+            yield record
+
+    def _touching(self, runs: Runs) -> Iterator[bytes]:
+        for start, count in runs:
+            yield from self._within(start - 1, start + count + 1)
+
+
+class FailedView:
+    """The map as it was at one moment. Another thread may read it."""
+
+    def __init__(self, runs: RecordsView, keys: RecordsView) -> None:
+        self._runs, self._keys = runs, keys
+
+    def each_run(self) -> Iterator[tuple[tuple[int, int], Failure]]:
+        return ((_run_in(record), _state_in(record[NAME_BYTES:])) for record in self._runs)
+
+    def each_key(self) -> Iterator[tuple[bytes, Failure]]:
+        return ((name_of(record), _state_in(record[NAME_BYTES:])) for record in self._keys)
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yields the bytes for ``FailedMap.restore``. Equal maps give equal bytes."""
+        yield from self._runs.pieces()
+        yield from self._keys.pieces()
+
+
+def _prefixes_of(keys: Iterable[bytes]) -> list[int]:
+    return [number >> _SHIFT for number in map(int.from_bytes, keys)]
+
+
+def _run_in(record: bytes) -> tuple[int, int]:
+    end, start = _RUN.unpack_from(record)
+    return start, end - start
+
+
+@lru_cache(maxsize=256)  # tasks that ended together are often asked for together
+def _state_in(tail: bytes) -> Failure:
+    return replace(_decoder.decode(tail[TIME_BYTES:]), at_ms=int.from_bytes(tail[:TIME_BYTES]))
+
+
+def _kinds(records: Iterable[bytes]) -> list[type[Failure]]:
+    return [type(_decoder.decode(record[NAME_BYTES + TIME_BYTES :])) for record in records]

@@ -1,0 +1,52 @@
+"""The state of each task that is neither new nor executed (dedup/claims.py has the states).
+
+The kind of its state decides where an id is. Tasks that have not ended are few, and change often: ``unended`` keeps
+their states as objects. Failed tasks may be millions, and hardly ever change: ``failed`` keeps theirs as bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from oncekeeper.dedup.claims import Cancelled, Closed, Dead, MergedTask, OpenClaim, Waiting, cut
+from oncekeeper.dedup.failed import FailedMap
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.dedup.suspects import Suspect
+
+TaskValue = OpenClaim | Suspect | Waiting | Dead | Cancelled | Closed | MergedTask
+FAILURES = (Dead, Cancelled)
+
+
+class TaskStates:
+    def __init__(self) -> None:
+        self.unended: RunMap[TaskValue] = RunMap()
+        self.failed = FailedMap()
+
+    def get(self, task_id: TaskId) -> TaskValue | None:
+        value = self.unended.get(task_id)
+        return self.failed.get(task_id) if value is None and self.failed.entries else value
+
+    def spans(self, ids: Ids) -> Sequence[tuple[int, TaskValue | None]]:
+        """Returns the states of ``ids`` in their order, as (count, state). Neighbouring spans differ."""
+        unended = self.unended.spans(ids)
+        if not self.failed.entries:
+            return unended
+        if len(unended) == 1:
+            return self.failed.spans(ids) if unended[0][1] is None else unended
+        spans: list[tuple[int, TaskValue | None]] = []
+        for part, count, value in cut(ids, unended):
+            spans += self.failed.spans(part) if value is None else ((count, value),)
+        return spans
+
+    def change(self, ids: Ids, old: TaskValue | None, new: TaskValue | None) -> None:
+        """Changes the state of ``ids``, which all have the state ``old``. None stands for no state."""
+        if isinstance(old, FAILURES):
+            self.failed.remove(ids)
+        if new is not None and not isinstance(new, FAILURES):
+            self.unended.set(ids, new)
+            return
+        if old is not None:
+            self.unended.remove(ids)
+        if new is not None:
+            self.failed.add(ids, new)

@@ -1,0 +1,68 @@
+"""Forgets ids that were executed or have failed so long ago that no task log can deliver them again.
+
+A task that was claimed before and waits again has not ended: its queue may be paused for months. If it were
+forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
+attempt has left. Nor is a task forgotten that has a place for its value, such as a dead letter that holds back its
+account.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from oncekeeper.dedup.claims import Cancelled, Waiting
+from oncekeeper.dedup.ids import Ids, ids_of
+from oncekeeper.raft.ledger.overlaps import note_ends
+from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
+
+RETRIES_KEPT_SINCE = 6
+"""The first version of the ledger that never forgets a task that waits for another attempt."""
+FORGOTTEN_AT_ONCE = 256
+"""From version 7 on, one ``Advance`` forgets at most so many runs and keys of failed tasks. A million tasks may
+have expired in one minute, and forgetting them together would stall all nodes at the same moment."""
+
+
+def retire(state: LedgerState, before_ms: int) -> None:
+    """Forgets what is due, after ledger time has moved on from ``before_ms``."""
+    step = state.now_ms // state.FORGET_STEP_MS
+    is_new_step = step != before_ms // state.FORGET_STEP_MS
+    if is_new_step:
+        note_ends(state)
+        state.executed.retire(state.now_ms)
+        state.values.retire(state.executed.generation_starts)
+        _retire_waiting(state, step)
+    if state.version >= FAILED_APART_SINCE:
+        _retire_failed(state, step, FORGOTTEN_AT_ONCE)
+    elif is_new_step:
+        _retire_failed(state, step, state.states.failed.entries)
+
+
+def _retire_waiting(state: LedgerState, step: int) -> None:
+    for expired in state.retiring.numbers():
+        if expired >= step:
+            return
+        for part, count, value in list(state.under(state.retiring, expired)):
+            if value.fence and state.version >= RETRIES_KEPT_SINCE:
+                state.move(part, count, value, replace(value, due_ms=state.now_ms))
+            else:
+                _forget(state, part, value)
+
+
+def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:
+    before_ms = step * state.FORGET_STEP_MS - state.settings.closed_retention_ms
+    for ids, value in state.states.failed.older(before_ms, entries_max):
+        _forget(state, ids, value)
+
+
+def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
+    """Forgets the tasks, except those that have a place. Their retention begins anew."""
+    # A cancelled run may have a million ids, and none of them has a place.
+    if isinstance(value, Cancelled) or not state.values.places or not any(state.values.of(ids)):
+        state.forget(ids, len(ids), value)
+        return
+    since = "due_ms" if isinstance(value, Waiting) else "at_ms"
+    renewed = replace(value, **{since: state.now_ms})
+    others = ids_of(task_id for task_id in ids if task_id not in state.values.places)
+    for place in list(state.values.of(ids)):
+        state.move(ids_of([place.id]), 1, value, renewed)
+    state.forget(others, len(others), value)
