@@ -42,6 +42,16 @@ def start_cpu(number: int, sent_ns: int) -> None:
     append(STARTS, START.pack(number, sent_ns, time.monotonic_ns()))
 
 
+@app.task(kind="cpu", on_doubt="rerun")
+def nothing() -> None:
+    """Only leaves its id in the ledger."""
+
+
+@app.task(kind="cpu", on_doubt="rerun", expires=0.001)
+def expiring() -> None:
+    """Expires before a node can start it."""
+
+
 def find_effect(path: Path, number: int) -> bool:
     """Whether the file has the record of ``number``. A match counts only if it starts at a record's boundary."""
     record = NUMBER.pack(number)

@@ -32,6 +32,12 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
+def exact_cpu_ms(pid: int) -> tuple[float, float]:
+    """Returns the processor time of a process's main thread, and that of all its threads."""
+    main_ns = int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0])
+    return main_ns / 1e6, time.clock_gettime(~pid << 3 | 2) * 1000  # the clock of clock_getcpuclockid(3)
+
+
 def memory(pid: int) -> ProcessMemory:
     sizes = {"Rss": 0, "Pss": 0}
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():

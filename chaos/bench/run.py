@@ -14,6 +14,7 @@ from typing import Any
 
 from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
+from oncekeeper.chaos.bench.aged import aged
 from oncekeeper.chaos.bench.charts import charts
 from oncekeeper.chaos.bench.failover import failover
 from oncekeeper.chaos.bench.latency import at_rest, latency
@@ -48,7 +49,8 @@ LIVE = "live"  # its nodes run an application of its own
 SEARCH = "search"  # it fills the log while no node runs
 WORKERS = "workers"  # after ON_NODES, because a cluster remembers that it has had remote workers
 VALUES = "values"  # the last one with nodes, because it leaves tasks in the log
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, MEMORY)
+AGED = "aged"  # it has a cluster of its own
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, AGED, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -99,8 +101,11 @@ def run_bench(
 
 
 def _rows(plan: BenchPlan, groups: frozenset[str], report: Callable[[str], None]) -> Iterator[BenchRow]:
-    if groups - {MEMORY}:
+    if groups - {AGED, MEMORY}:
         yield from _rows_of_nodes(plan, groups, report)
+    if AGED in groups:
+        report(AGED)
+        yield from _named(AGED, aged(plan))
     if MEMORY in groups:
         report(MEMORY)
         yield from _named(MEMORY, executed_set(plan))
