@@ -28,7 +28,11 @@ from oncekeeper.raft.messages import PAYLOAD
 from oncekeeper.raft.proposals import Applied, ProposalRefused, Unknown
 from oncekeeper.raft.replica import Replica
 
-ASK_MS = 1_000  # how long one attempt waits for its answer
+ASK_MS = 10_000
+"""How long the first attempt waits for its answer. Each further one waits twice as long, because an answer that
+comes after its attempt is lost. The replica itself repeats what a new leader or link has lost (raft/proposals.py),
+so asking again sooner would only add to the load of a slow cluster."""
+ASK_MS_MAX = 600_000
 PAUSE_MS = 30  # before the next attempt: about the time until a follower knows a new leader
 SPREAD_MAX = LedgerSettings().tokens_per_proposer - 16
 """How far the newest sequence may be above the oldest one without an answer."""
@@ -148,9 +152,9 @@ class Proposer:
     ) -> Effects:
         """Proposes the payload, again and again under its one token, until there is an answer."""
         loop = asyncio.get_running_loop()
-        maybe_applied = False
+        maybe_applied, ask_ms = False, ASK_MS
         while True:
-            left_ms = ASK_MS if deadline is None else min(ASK_MS, int((deadline - loop.time()) * 1000))
+            left_ms = ask_ms if deadline is None else min(ask_ms, int((deadline - loop.time()) * 1000))
             if left_ms <= 0:
                 if maybe_applied:
                     raise OutcomeUnknown(
@@ -167,7 +171,7 @@ class Proposer:
                 case ProposalRefused():
                     pass  # it is surely in no journal; ask again, because there may be a leader soon
                 case Unknown():
-                    maybe_applied = True
+                    maybe_applied, ask_ms = True, min(2 * ask_ms, ASK_MS_MAX)
                 case _:
                     assert_never(outcome)
             await asyncio.sleep(PAUSE_MS / 1000)

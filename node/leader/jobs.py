@@ -66,7 +66,7 @@ class LeaderJobs:
         def is_leader() -> bool:
             return replica.is_leader
 
-        self._time_keeper = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader)
+        self._time_keeper = TimeKeeper(config.node_id, ledger, proposer, clock, is_leader, barrier)
         self._requeuer = TaskRequeuer(
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )

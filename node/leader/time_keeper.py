@@ -1,13 +1,13 @@
 """While this node leads, moves the ledger's clock on by the time that has passed here.
 
-Time without a leader is not counted. That only makes leases longer, which is safe.
+Time without a leader is not counted, and a long wait for a commit counts only as one step. That only makes leases
+longer, which is safe.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 
 from attrs import define, field
 
@@ -30,6 +30,7 @@ class TimeKeeper:
     _proposer: Proposer
     _clock: Clock
     _is_leader: Callable[[], bool]
+    _barrier: Callable[[], Awaitable[bool]]
 
     _windows: dict[int, float] = field(factory=dict, init=False)
     """When the ledger last had starts under each window."""
@@ -43,10 +44,17 @@ class TimeKeeper:
                 continue
             now = self._clock.monotonic_ms()
             if last is not None:
-                with suppress(Unavailable, OutcomeUnknown):
-                    advance = Advance(self._node_id, int(now - last))
-                    await self._proposer.propose((advance,), timeout_ms=ADVANCE_MS)
+                await self._advance(int(now - last))
             last = now
+
+    async def _advance(self, elapsed_ms: int) -> None:
+        try:
+            await self._proposer.propose((Advance(self._node_id, elapsed_ms),), timeout_ms=ADVANCE_MS)
+        except (Unavailable, OutcomeUnknown):
+            # The disks may stall. Further steps would be committed all at once, and lapse the sessions of nodes
+            # that only waited for the same disks.
+            while self._is_leader() and not await self._barrier():
+                pass
 
     def _step_ms(self) -> int:
         now_ms = self._clock.monotonic_ms()

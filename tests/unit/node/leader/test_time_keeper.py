@@ -10,6 +10,7 @@ import pytest
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.node.api import OutcomeUnknown
 from oncekeeper.node.leader import time_keeper
 from oncekeeper.node.leader.time_keeper import ADVANCE_MS, TimeKeeper
 from oncekeeper.raft.ledger.commands import Admit, Claim
@@ -31,7 +32,7 @@ class Leader:
         self.tasks, self.now_ms, self.starts_ms, self.steps_ms = list(tasks), 0, [], []
         monkeypatch.setattr(time_keeper, "asyncio", SimpleNamespace(sleep=self.sleep))
         with pytest.raises(asyncio.CancelledError):
-            asyncio.run(TimeKeeper("n1", self.driver.ledger, self, self, lambda: True).run())
+            asyncio.run(TimeKeeper("n1", self.driver.ledger, self, self, lambda: True, None).run())
 
     def monotonic_ms(self):
         return self.now_ms
@@ -56,3 +57,17 @@ def test_steps_stay_short_between_two_windows_of_a_values_rate_and_not_for_ever(
     # The window, the time to start, and two steps. The first task starts in a long step.
     assert [after - before for before, after in pairwise(leader.starts_ms[1:])] == [1_200] * 4
     assert leader.steps_ms[-10:] == [ADVANCE_MS] * 10
+
+
+def test_no_further_step_is_proposed_while_the_last_one_waits_for_the_disks():
+    answers = [False, False, True]
+
+    async def propose(commands, timeout_ms):
+        raise OutcomeUnknown("the disks stall")
+
+    async def barrier():
+        return answers.pop(0)
+
+    keeper = TimeKeeper("n1", Driver().ledger, SimpleNamespace(propose=propose), None, lambda: True, barrier)
+    asyncio.run(keeper._advance(ADVANCE_MS))
+    assert answers == []
