@@ -1,9 +1,9 @@
 """One replica, as the node uses it: the node proposes bytes, gets their outcome, and reads the status.
 
 Every replica applies every entry. So the result of a proposal comes from the proposer's own state machine, and no
-results are sent between nodes. Everything runs on the event loop that called ``start``. Syncing the journal blocks
-that loop; snapshots are written by another thread. If the engine raises an exception, the replica stops for good:
-see ``_fail``.
+results are sent between nodes. Everything runs on the event loop that called ``start``. Other threads write
+snapshots, and wait for a slow disk (raft/consensus/durability.py). If the engine raises an exception, the replica
+stops for good: see ``_fail``.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from attrs import define, field
@@ -34,6 +35,7 @@ from oncekeeper.raft.messages import (
 from oncekeeper.raft.proposals import Applied, Outcome, ProposalRefused, Proposals, Unknown
 from oncekeeper.raft.replica_config import ReplicaConfig, ReplicaStatus
 from oncekeeper.raft.storage.files import OS_FILES, Files
+from oncekeeper.raft.storage.journal import RaftJournal
 from oncekeeper.raft.storage.store import mark_initialised, open_store
 from oncekeeper.raft.transport.transport import Transport
 
@@ -51,6 +53,8 @@ log = logging.getLogger(__name__)
 
 SWITCH_S: Final = sys.getswitchinterval()
 BUSY_SWITCH_S: Final = 0.001
+MARK_S: Final = 1.0
+THREADS_MAX: Final = 16
 PAYLOAD_BYTES_MAX: Final = ENTRY_BYTES_MAX - TOKEN_END
 
 
@@ -86,6 +90,8 @@ class Replica:
     _linked: tuple[str, ...] | None = field(default=None, init=False)
     """The connected peers. None: not known since a link changed."""
     _background: set[asyncio.Future[Any]] = field(factory=set, init=False)
+    _threads: ThreadPoolExecutor = field(factory=lambda: ThreadPoolExecutor(THREADS_MAX, "raft"), init=False)
+    """Not the loop's own threads, because a sync must not wait behind the node's other work."""
     _closing: asyncio.Task[None] | None = field(default=None, init=False)
     _proposals: Proposals | None = field(default=None, init=False)
     _met: tuple[int, Members] = field(default=(0, Members(())), init=False)
@@ -146,6 +152,7 @@ class Replica:
             journal._destroy()
             self._engine = None
             raise
+        self._loop.call_later(MARK_S, self._sync_mark, journal)
         self.wake()
 
     async def stop(self) -> None:
@@ -153,8 +160,9 @@ class Replica:
         self._shut("the replica was stopped")
         if self._closing is not None:
             await self._closing
-        if self._background:
+        while self._background:
             await asyncio.wait(self._background)
+        self._threads.shutdown(wait=False)
 
     def _shut(self, reason: str) -> None:
         engine, transport = self._engine, self._transport
@@ -260,7 +268,7 @@ class Replica:
         # The thread holds the interpreter lock. By default, the event loop would wait 5 ms for the interpreter at
         # each system call.
         sys.setswitchinterval(BUSY_SWITCH_S)
-        running = loop.run_in_executor(None, work)
+        running = loop.run_in_executor(self._threads, work)
         self._background.add(running)
 
         def finish(future: asyncio.Future[Any]) -> None:
@@ -397,6 +405,16 @@ class Replica:
             self._step()
         elif at != float("inf"):
             self._arm(at, loop)
+
+    def _sync_mark(self, journal: RaftJournal) -> None:
+        """Syncs the journal's mark in a thread, again and again until the replica stops."""
+
+        def done(_: None, error: BaseException | None) -> None:
+            if error is not None:
+                raise error
+            asyncio.get_running_loop().call_later(MARK_S, self._sync_mark, journal)
+
+        self._guarded(lambda _: self.background(journal.sync_mark, done))
 
     def _report(self) -> None:
         engine, transport = self._engine, self._transport

@@ -18,6 +18,7 @@ from oncekeeper.chaos.strike_and_heal import Fault, now_ns
 
 HOUR_NS = 3_600 * S
 FULL_BYTES = 1  # the limit for the size of files: every write beyond the first byte of a file fails
+USUAL_LEASES = {"session_timeout_ms": 4000, "heartbeat_ms": 1000, "fence_margin_ms": 1000}
 FAR_BEHIND = {"journal_entries_max": 200}
 
 
@@ -104,6 +105,30 @@ def disk_slow(stage: Stage) -> None:
         stage.flow(20, 60.0)
         stage.hold(3.0)
         stage.notes.append(f"each fsync of {node} took 400 ms longer; {nodes.leader()} leads now")
+
+
+@scenario(
+    23,
+    "each fsync of every node takes 0.5 s longer",
+    "one leader stays, tasks go on",
+    needs=no_compiler,
+    settings=USUAL_LEASES,
+)
+def disks_slow(stage: Stage) -> None:
+    names = stage.nodes.names
+    shims = _shimmed(stage, *names)
+
+    def slow_down(sync_ms: int = 0) -> None:
+        for shim in shims.values():
+            shim.tell(sync_ms=sync_ms)
+
+    before = stage.nodes.roles()
+    with stage.during(Fault("slow fsync", names, lambda: slow_down(500), slow_down)):
+        for _ in range(3):
+            stage.hold(3.0)
+            stage.flow(5, 60.0)
+    after = stage.nodes.roles()
+    stage.expect(before == after, f"roles and terms were {before}, and are {after}")
 
 
 @scenario(23, "fsync of the leader fails with EIO", "it stops, another leads", needs=no_compiler)

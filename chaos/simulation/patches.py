@@ -17,6 +17,7 @@ import oncekeeper.node.chaos_hooks
 import oncekeeper.node.coordinator.delays
 import oncekeeper.node.coordinator.dependents
 import oncekeeper.node.coordinator.limit_gate
+import oncekeeper.node.effects.proposer
 import oncekeeper.node.leader.merge_lister
 import oncekeeper.node.leader.schedule_firer
 import oncekeeper.node.leader.task_requeuer
@@ -81,11 +82,6 @@ def _fatal(node: Node, error: BaseException) -> None:
     _node_fatal(node, error)
 
 
-def _library_clock() -> float:
-    """Returns the time when the Raft library reads its clock outside of the engine's calls."""
-    return float(current.loop.time())
-
-
 def _rss_bytes(pid: int) -> int:
     """A simulated worker takes no memory. A real process on this machine may have the same pid, and its size would
     decide when the node looks at its workers again."""
@@ -138,7 +134,11 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.session.ledger_comparison, "EVERY_MS", 1_000),
         (Node, "_fatal", _fatal),
         (TaskSlice, "checks_moves", True),
-        (oncekeeper.raft.consensus.pysyncobj, "_clock", _library_clock),
+        (
+            oncekeeper.raft.consensus.pysyncobj.library,
+            "monotonicTime",
+            float,
+        ),  # the library reads its clock, and decides nothing by it
         (oncekeeper.raft.storage.snapshot_store, "_with_pauses", iter),  # it would pause in real time
         # Make the Bloom filter so small and full that it is often wrong, because that must not matter.
         (oncekeeper.dedup.key_generation, "FILTER_KEYS_MIN", 8),
@@ -150,6 +150,8 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     places.append((oncekeeper.node.coordinator.delays, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
         places.append((oncekeeper.node.coordinator.delays, "RETRY_HAND_ON_MS", store_from_ms))
+    if seed % 3:  # otherwise hardly any fault would last long enough for a proposal to be repeated
+        places.append((oncekeeper.node.effects.proposer, "ASK_MS", 500))
     bounds: dict[str, Any] = {}
     if seed % 5 < 2:  # nodes read few tasks ahead, so that they leave tasks of a busy queue in the log
         bounds["ready_max"] = READY_MAX

@@ -116,7 +116,7 @@ gauge     history_unshipped_timestamp_seconds       since when history waits for
 gauge     history_waiting_rows                      rows of the history that are not in PostgreSQL yet
 histogram http_request_seconds{route}               how long the HTTP API took to answer
 counter   http_requests_total{route status}         answers of the HTTP API
-histogram journal_sync_seconds                      syncs of the Raft journal; the node does nothing else meanwhile
+histogram journal_sync_seconds                      syncs of the Raft journal; each claim waits for one
 counter   killed_at_ttr_total{handler}              tasks whose worker was killed at their time-to-run
 gauge     lease_remaining_seconds                   time left until the node stops work without a new heartbeat
 gauge     ledger_tasks{state}                       tasks by state (the same on all nodes)

@@ -1,9 +1,9 @@
 """What the parts of the engine share: its interfaces to the outside, its timings, and the rules of a follower.
 
 The engine (raft/consensus/engine.py) is one object. Its classes inherit from each other, one in each module:
-LibraryCore (pysyncobj.py: PySyncObj and our access to it), EngineBase (this module), Memberships (membership.py),
-SnapshotTransfer (snapshot_transfer.py), Replication (replication.py), Elections (election.py), and Engine
-(engine.py: proposals, applying entries, and ``step``).
+LibraryCore (pysyncobj.py: PySyncObj and our access to it), EngineBase (this module), Durability (durability.py),
+Memberships (membership.py), SnapshotTransfer (snapshot_transfer.py), Replication (replication.py), Elections
+(election.py), and Engine (engine.py: proposals, applying entries, and ``step``).
 """
 
 from __future__ import annotations
@@ -111,7 +111,9 @@ class SnapshotFiles(Protocol):
 
 @dataclass(frozen=True)
 class Timings:
-    """Times are in milliseconds. A pre-vote comes before each election, so short timeouts do not raise the term."""
+    """Times are in milliseconds. A pre-vote comes before each election, so short timeouts do not raise the term.
+
+    On a slow disk, the times for elections and for ``fallback_ms`` grow by a few syncs (``EngineBase.sync_s``)."""
 
     heartbeat_ms: int = 150
     election_ms_min: int = 500
@@ -212,7 +214,8 @@ class EngineBase(LibraryCore):
         self.node_id = ports.node_id
         voters = ports.members.voters
         self.observer = ports.node_id not in voters
-        self.timings = timings = ports.timings
+        self.timings = ports.timings
+        self.clock = ports.clock
         self.limits = ports.limits
         self.machine = ports.machine
         self.snapshots = ports.snapshots
@@ -222,6 +225,10 @@ class EngineBase(LibraryCore):
         self.stopped = False
         self.ready = False
         """This replica has applied all that a leader of the present term had committed: its state is up to date."""
+        self.sync_s = 0.0
+        """How long a sync takes at present, if the disk is slow; otherwise 0."""
+        self.election_deadline = float("inf")
+        """When this replica asks for pre-votes, unless it hears from a leader before."""
         self._heard = float("-inf")
         self._applied_term = 0
         self._prevote_term = 0
@@ -233,21 +240,7 @@ class EngineBase(LibraryCore):
         self._impatient_until = float("-inf")
         others = {name: PeerNode(name) for name in sorted(voters) if name != ports.node_id}
         self._nodes: dict[str, Node] = dict(others)
-        super().__init__(
-            PeerNode(ports.node_id),
-            list(others.values()),
-            ports.journal,
-            ports.links.send,
-            ports.clock,
-            {
-                "appendEntriesPeriod": timings.heartbeat_ms / 1000,
-                "raftMinTimeout": timings.election_ms_min / 1000,
-                "raftMaxTimeout": timings.election_ms_max / 1000,
-                # PySyncObj's default of 30 s would let a leader that has no followers stay leader for that long.
-                "leaderFallbackTimeout": timings.fallback_ms / 1000,
-                "connectionTimeout": 60.0,
-            },
-        )
+        super().__init__(PeerNode(ports.node_id), list(others.values()), ports.journal)
 
     @property
     def votes(self) -> bool:
@@ -272,12 +265,14 @@ class EngineBase(LibraryCore):
     def reply(self, match: int, next_index: int = 0) -> AppendReply:
         return AppendReply(self.term, match, next_index, self.learns, self.is_patient)
 
-    def _SyncObj__generateRaftTimeout(self) -> float:
-        # PySyncObj uses the global random source, with which a simulation could not be repeated.
-        return self.random.uniform(self.timings.election_ms_min, self.timings.election_ms_max) / 1000
+    def restart_election_timer(self) -> None:
+        self.election_deadline = self._fresh_deadline()
 
     def _fresh_deadline(self) -> float:
-        return self.clock() + self._SyncObj__generateRaftTimeout()
+        # An election needs two syncs, the candidate's and then the voter's. A shorter timeout would interrupt it.
+        shortest_s = self.timings.election_ms_min / 1000 + 2 * self.sync_s
+        longest_s = self.timings.election_ms_max / 1000 + 3 * self.sync_s
+        return self.clock() + self.random.uniform(shortest_s, longest_s)
 
     def _hurried_deadline(self) -> float:
         return self.clock() + self.random.uniform(self.timings.hurry_ms_min, self.timings.hurry_ms_max) / 1000
@@ -289,7 +284,7 @@ class EngineBase(LibraryCore):
         if self.log.newborn:
             self.log.begin_rejoining()  # there were elections without us, so we may have lost votes and entries
         if self.is_leader:
-            self.election_deadline = self._fresh_deadline()
+            self.restart_election_timer()
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self.leader = None
@@ -312,7 +307,7 @@ class EngineBase(LibraryCore):
         self._give_up_standing()
         self._hurries = 0
         self._heard = self.clock()
-        self.election_deadline = self._fresh_deadline()
+        self.restart_election_timer()
 
     def _give_up_standing(self) -> None:
         self._prevote_term = 0
@@ -320,6 +315,3 @@ class EngineBase(LibraryCore):
 
     def _forget_leadership(self) -> None:
         raise NotImplementedError
-
-    def send(self, node: Node, message: Message) -> bool:
-        return self.links.send(node.id, message)

@@ -6,6 +6,8 @@ connection raises the term again and again. The election itself is PySyncObj's, 
 answers of one voter count once; a candidate with an old term is told the present one; a process that was stopped
 for a while reads its messages before it tries an election.
 
+**A leader resigns** if no majority answers it, or if its disk hangs while a majority could go on without it.
+
 **A voter that lost its journal** has forgotten which entries it acknowledged, and for whom it voted, perhaps in
 terms that it does not know. As long as this loss can matter, it gives no vote, and its acknowledgements do not
 count for a commit (AppendReply.learning). It is not enough that it has caught up with a leader. Another leader may
@@ -42,6 +44,7 @@ from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
 from oncekeeper.raft.consensus.base import Ports
+from oncekeeper.raft.consensus.pysyncobj import FOLLOWER
 from oncekeeper.raft.consensus.replication import Replication
 from oncekeeper.raft.messages import (
     INDEX_MAX,
@@ -72,6 +75,10 @@ class Elections(Replication):
         self._proof_asked_at = float("-inf")
         self._successor: Node | None = None
         self._hands_over_until = 0.0
+        self._reads_until = 0.0
+        """After a stall, a leader reads its messages until this time before it may resign."""
+        self._overtaken_at = float("-inf")
+        """When a majority without this leader had more entries than the leader was syncing."""
         super().__init__(ports)
 
     def gives_vote(self, term: int, pair: bool) -> bool:
@@ -85,13 +92,13 @@ class Elections(Replication):
         # If this process was stopped for a while, its election deadline has passed, but there may be unread
         # heartbeats of the leader. Wait until we have read them. PySyncObj would start an election at once.
         if self.clock() - self._promised > 0.3 * self.timings.election_ms_min / 1000:
-            grace = self.clock() + 0.5 * self.timings.election_ms_min / 1000
-            self.election_deadline = max(self.election_deadline, grace)
+            self._reads_until = self.clock() + 0.5 * self.timings.election_ms_min / 1000
+            self.election_deadline = max(self.election_deadline, self._reads_until)
 
     def _may_stand(self) -> bool:
         """Asks for pre-votes if that is due. Returns whether this replica becomes a candidate in this step."""
-        if not self.votes:
-            self.election_deadline = self._fresh_deadline()  # so it is not due at once when it gets a vote
+        if not self.votes or self._unsynced_votes:
+            self.restart_election_timer()  # so it is not due at once when it may stand again
             return False
         if not self._SyncObj__connectedToAnyone():
             return False
@@ -104,7 +111,7 @@ class Elections(Replication):
         return True
 
     def _ask_for_prevotes(self) -> None:
-        self.election_deadline = self._fresh_deadline()
+        self.restart_election_timer()
         if self._hurries:
             # The link to the leader broke. The others may refuse the pre-vote because they have not noticed yet
             # that they lost the leader too, so ask again soon. Asking does not raise the term.
@@ -156,7 +163,6 @@ class Elections(Replication):
         self._step_down(m.term)
         if not self.gives_vote(m.term, m.pair):
             return  # the higher term in this message has shown us that we may have lost our journal
-        self.log.sync()  # the vote depends on what our log contains, so that must be durable first
         SyncObj._SyncObj__onMessageReceived(
             self,
             node,
@@ -167,6 +173,7 @@ class Elections(Replication):
                 "last_log_term": m.last_term,
             },
         )
+        self._sync()  # the vote leaves when it is durable
 
     def _on_vote(self, node: Node, m: Vote) -> None:
         # PySyncObj counts answers and not voters, so a repeated answer would count twice.
@@ -178,6 +185,36 @@ class Elections(Replication):
             self._votes[1].add(node)
             SyncObj._SyncObj__onMessageReceived(self, node, {"type": "response_vote", "term": m.term})
 
+    # --- resigning ------------------------------------------------------------------------------------------------
+
+    def _resign_if_unfit(self) -> None:
+        now = self.clock()
+        if now >= self._reads_until and (self._lacks_majority(now) or self._holds_up_majority(now)):
+            self._SyncObj__setState(FOLLOWER)
+            self.leader = None
+            self.restart_election_timer()
+            self._forget_leadership()
+
+    def _lacks_majority(self, now: float) -> bool:
+        # Followers of older releases do not answer while they sync.
+        since = now - self.timings.fallback_ms / 1000 - 3 * self.sync_s
+        others, answered_at = self._SyncObj__otherNodes, self._SyncObj__lastResponseTime
+        return 2 * sum(1 for node in others if answered_at[node] > since) < len(others)
+
+    def _holds_up_majority(self, now: float) -> bool:
+        """Whether our present sync takes far longer than a majority without us has needed for a later entry."""
+        index, others = self._syncing_index, self._SyncObj__otherNodes
+        if index is None:
+            return False
+        # The others may have begun to sync the same entries long before us, so only a later one shows their speed.
+        if 2 * sum(self._SyncObj__raftMatchIndex[node] > index for node in others) <= len(others) + 1:
+            return False
+        if self._overtaken_at < self._sync_began:
+            self._overtaken_at = now
+        # Beginning a new segment takes three syncs.
+        allowed_s = self.timings.fallback_ms / 1000 + 3 * (self._overtaken_at - self._sync_began)
+        return now - self._sync_began > allowed_s
+
     # --- handing over ---------------------------------------------------------------------------------------------
 
     def hand_over(self, to: str) -> None:
@@ -186,7 +223,8 @@ class Elections(Replication):
         We append nothing more until that voter has all our entries and has won, or for one election timeout."""
         if self.is_leader and self._nodes.get(to) in self._SyncObj__otherNodes:
             self._successor = self._nodes[to]
-            self._hands_over_until = self.clock() + self.timings.election_ms_min / 1000
+            # The successor ends its present sync, syncs our last entries, and then its vote.
+            self._hands_over_until = self.clock() + self.timings.election_ms_min / 1000 + 3 * self.sync_s
             self._beat_due = True
             self.host.wake()
 
@@ -234,6 +272,5 @@ class Elections(Replication):
     def _rejoined(self) -> None:
         if not self.log.rejoining:
             return
-        self.log.sync()
         self.log.finish_rejoining()
-        self.election_deadline = self._fresh_deadline()
+        self.restart_election_timer()

@@ -6,14 +6,15 @@ leader append a no-op. We replace everything else. Where the reason is a defect 
 what it does wrong, and tests/unit/raft/test_pysyncobj_defects.py shows that the engine does not.
 
 The host owns the event loop. It calls ``receive``, ``connected`` and ``disconnected`` when these things happen,
-``step`` soon after the engine has called ``Host.wake``, and ``step`` again at the time ``deadline``. No call waits.
+``step`` soon after the engine has called ``Host.wake``, and ``step`` again at the time ``deadline``. No call waits,
+except for a quick disk (raft/consensus/durability.py).
+
 All that came in between two steps is appended, synced and sent together. A step does this, in order:
 
   follower: sync, acknowledge  |  start an election if due  |  commit  |  append and forward proposals
   leader: send, then sync      |  apply
 
-A leader counts its own entries for a commit from the next step on, because only then are they synced. Entries are
-applied last, so that the peers can work at the same time.
+Entries are applied last, so that the peers can work at the same time.
 
 Pre-vote (Raft dissertation, 9.6): before a node raises the term, a majority must agree that it has lost its leader
 too. So we can try an election as early as 30 to 120 ms after the connection to the leader broke. If only the link
@@ -34,7 +35,7 @@ from pysyncobj.node import Node
 from oncekeeper.raft.consensus.base import EngineCorrupt, MachineFailed, PeerNode, Ports
 from oncekeeper.raft.consensus.election import HURRIES, Elections
 from oncekeeper.raft.consensus.membership import CAUGHT_UP_ENTRIES
-from oncekeeper.raft.consensus.pysyncobj import CANDIDATE, LEADER, lend_clock
+from oncekeeper.raft.consensus.pysyncobj import CANDIDATE, LEADER
 from oncekeeper.raft.messages import (
     APPEND_BYTES,
     FOR_THE_MACHINE,
@@ -61,7 +62,7 @@ log = logging.getLogger(__name__)
 
 NO_TERM_OF_THE_SENDER: Final = (PreVoteRequest, PreVote, VoteRequest, ForwardedCommands)
 TICK: Final = 1e-6
-"""Added to deadlines. PySyncObj compares times with < and >, so exactly at a deadline nothing would be due yet."""
+"""Added to deadlines. Exactly at its deadline, an election is not due yet."""
 APPLY_BATCH: Final = 32
 
 
@@ -73,6 +74,7 @@ class Engine(Elections):
         self._uncommitted_bytes = 0
         super().__init__(ports)
         self.align()
+        self.synced_index = self.last_index
         # Try an election soon after the start, because there may be no leader yet. If there is one, the pre-vote
         # fails and does no harm.
         self.election_deadline = self.clock() + self.random.uniform(0.1, 0.4)
@@ -92,6 +94,7 @@ class Engine(Elections):
         # The peer may have lost its disk since, and with it the entries that it had acknowledged.
         self._SyncObj__raftMatchIndex[node] = 0
         self._learners.pop(node, None)
+        self._drop_held(peer)
         self._economy.patient.discard(node)  # it may run an older program now
         now = self.clock()
         if self.is_leader:
@@ -125,15 +128,11 @@ class Engine(Elections):
         if self.stopped or node is None:
             return
         is_news = not (isinstance(message, AppendReply) and self._is_known(node, message))
-        former = lend_clock(self.clock)
-        try:
-            # Adopt a higher term at once, even from a node without a vote: a newer list may give it one. But a
-            # pre-vote only asks about a term that nobody uses yet.
-            if not isinstance(message, NO_TERM_OF_THE_SENDER):
-                self._step_down(message.term)  # type: ignore[union-attr]  # Ping never gets here
-            self._handle(node, message)
-        finally:
-            lend_clock(former)
+        # Adopt a higher term at once, even from a node without a vote: a newer list may give it one. But a
+        # pre-vote only asks about a term that nobody uses yet.
+        if not isinstance(message, NO_TERM_OF_THE_SENDER):
+            self._step_down(message.term)  # type: ignore[union-attr]  # Ping never gets here
+        self._handle(node, message)
         if is_news:
             self.host.wake()
 
@@ -141,35 +140,35 @@ class Engine(Elections):
         """Does all that is due, and all that the events since the last step require. Returns ``deadline()``."""
         if self.stopped:
             return float("inf")
-        former = lend_clock(self.clock)
-        try:
-            self._guard_against_stall()
-            led = self.is_leader
-            if not led:
-                self._answer_leader()
-                self._ask_for_proof()
-            self.tick(stands=not led and self._may_stand())
-            if self.is_leader:
-                self._replicate()
-                self._ask_successor()
-                if not self._SyncObj__otherNodes and self.commit_index < self.last_index:
-                    self.host.wake()  # the only voter: what it has just synced can be committed
-            elif led:
-                # PySyncObj's tick has just made this leader step down, because a majority did not answer.
-                self.election_deadline = self._fresh_deadline()
-                self._forget_leadership()
-            self._apply_committed()
-        finally:
-            lend_clock(former)
+        self._guard_against_stall()
+        led = self.is_leader
+        if not led:
+            self._answer_leader()
+            self._ask_for_proof()
+        elif self.clock() >= self._beat_at:
+            self._resign_if_unfit()
+        self.tick(stands=not led and self._may_stand())
+        if self.is_leader:
+            self._replicate()
+            self._ask_successor()
+            if not self._SyncObj__otherNodes and self._may_commit_alone():
+                self.host.wake()
+        elif self._unsynced_votes:
+            self._sync()
+        self._apply_committed()
         self._promised = self.deadline()
         return self._promised
+
+    def _may_commit_alone(self) -> bool:
+        """Whether the only voter has synced entries that its next tick will commit."""
+        return self.commit_index < self.synced_index and self.entry_term(self.synced_index) == self.term
 
     def deadline(self) -> float:
         """Returns the time by which ``step`` must be called, even if nothing happens before."""
         if self.stopped:
             return float("inf")
         if self.is_leader:
-            return min(float(self._SyncObj__newAppendEntriesTime), self._economy.deadline()) + TICK
+            return min(self._beat_at, self._economy.deadline()) + TICK
         if not self.votes or not self._SyncObj__connectedToAnyone():
             return float("inf")
         return self.election_deadline + TICK
@@ -254,9 +253,9 @@ class Engine(Elections):
         self._forget_leadership()
         SyncObj._SyncObj__onBecomeLeader(self)
         self._uncommitted_bytes = 0
-        # The leader's own entries count for a commit from here on, so they must be synced: the new no-op, and those
-        # that it had not acknowledged as a follower. PySyncObj counts them without a sync.
-        self.log.sync()
+        self._give_up_standing()
+        answered_at = self._SyncObj__lastResponseTime
+        answered_at.update(dict.fromkeys(answered_at, self.clock()))  # PySyncObj has used its own clock
 
     # --- proposals ----------------------------------------------------------------------------------------------
 
@@ -336,9 +335,10 @@ class Engine(Elections):
 
     def _apply_committed(self) -> None:
         until = self.clock() + self.limits.apply_ms / 1000
-        while self.applied_index < self.commit_index:
+        last = min(self.commit_index, self.synced_index)
+        while self.applied_index < last:
             start = self.applied_index + 1 - self.first_index
-            count = min(APPLY_BATCH, self.commit_index - self.applied_index)
+            count = min(APPLY_BATCH, last - self.applied_index)
             for command, index, term in self.log[start : start + count]:
                 result = self._SyncObj__doApplyCommand(command, index)
                 self._SyncObj__raftLastApplied = index
@@ -349,7 +349,7 @@ class Engine(Elections):
                 self.host.applied(index, term, command, result)
                 if command[0] == MEMBERS:
                     self.host.members_changed()
-            if self.applied_index < self.commit_index and self.clock() >= until:
+            if self.applied_index < last and self.clock() >= until:
                 self.host.wake()
                 break
         if not self.ready and self._applied_term == self.term:

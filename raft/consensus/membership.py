@@ -37,7 +37,8 @@ from typing import Final
 from pysyncobj.node import Node
 
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.raft.consensus.base import EngineBase, PeerNode, Ports
+from oncekeeper.raft.consensus.base import PeerNode, Ports
+from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.members import (
     GET_VOTE,
     LEAVE,
@@ -59,7 +60,7 @@ _HEAD: Final = struct.Struct(">6sI")
 _MAGIC: Final = b"OKlist"
 
 
-class Memberships(EngineBase):
+class Memberships(Durability):
     _SyncObj__otherNodes: set[Node]
     _SyncObj__readonlyNodes: set[Node]
 
@@ -101,8 +102,9 @@ class Memberships(EngineBase):
         self._lists.append((index, decode_change(command[TOKEN_END:]).members))
         self._count_voters()
 
-    def _drop_lists(self, index: int) -> None:
+    def _entries_deleted(self, index: int) -> None:
         """Goes back to the list before ``index``, because the log is deleted from there on."""
+        super()._entries_deleted(index)
         if self._lists[-1][0] >= index:
             while len(self._lists) > 1 and self._lists[-1][0] >= index:
                 self._lists.pop()

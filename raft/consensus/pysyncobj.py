@@ -1,22 +1,20 @@
-"""Our access to PySyncObj (here also "the library"): its version, its private names, its clock.
+"""Our access to PySyncObj (here also "the library"): its version, its private names, its tick.
 
 We use the core of PySyncObj 0.3.17 (elections, the commit rule of figure 8, a leader's no-op), and correct the rest
 by overriding private methods. That is only safe with exactly this version. So ``check_library`` refuses any other,
 and any build in which a name that we use is missing.
 
-``LibraryCore`` gives plain names to the library's private fields. The library reads the time from a function that
-is global to its module. ``lend_clock`` replaces that by the engine's clock during a call, so that a simulation can
-give each node its own clock. Outside of such calls the library gets the real time. All of this may be used by one
-thread only.
+``LibraryCore`` gives plain names to the library's private fields. It also turns off all of the library's timers, so
+the library decides nothing by a clock, and waits for no disk. See ``LibraryCore.tick``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final, Protocol
 
 import pysyncobj
-import pysyncobj.syncobj as library
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
@@ -25,6 +23,8 @@ from pysyncobj.version import VERSION
 from oncekeeper.raft.messages import Message, Vote, VoteRequest
 
 LIBRARY_VERSION: Final = "0.3.17"
+library: Final = pysyncobj.syncobj
+"""The module whose clock the simulator replaces."""
 
 OVERRIDDEN: Final = (
     "_applyCommand",
@@ -43,11 +43,13 @@ OVERRIDDEN: Final = (
     "_SyncObj__doApplyCommand",
     "_SyncObj__doChangeCluster",
     "_SyncObj__generateRaftTimeout",
+    "_SyncObj__getEntries",
     "_SyncObj__loadDumpFile",
     "_SyncObj__onBecomeLeader",
     "_SyncObj__onMessageReceived",
     "_SyncObj__sendAppendEntries",
     "_SyncObj__sendNextNodeIdx",
+    "_SyncObj__setCurrentTerm",
     "_SyncObj__tryLogCompaction",
 )
 """Methods that the engine overrides. If one did not exist in the library, our version would never be called."""
@@ -59,7 +61,6 @@ CALLED: Final = (
     "_SyncObj__onNodeDisconnected",
     "_SyncObj__onReadonlyNodeConnected",
     "_SyncObj__onReadonlyNodeDisconnected",
-    "_SyncObj__setCurrentTerm",
     "_SyncObj__setState",
 )
 FIELDS: Final = (
@@ -79,7 +80,7 @@ FIELDS: Final = (
     "_SyncObj__otherNodes",
     "_SyncObj__readonlyNodes",
     "_SyncObj__connectedNodes",
-    "_SyncObj__startTime",
+    "_SyncObj__numOneSecondDumps",
     "_SyncObj__selfNode",
 )
 
@@ -113,28 +114,11 @@ def check_fields(instance: object) -> None:
         raise UnfitLibrary(f"pysyncobj at {pysyncobj.__file__} sets no {', '.join(missing)}: reinstall it")
 
 
-_library_clock: Final[Callable[[], float]] = library.monotonicTime
-_clock: Callable[[], float] = _library_clock
-
-
-def _lent_clock() -> float:
-    return _clock()
-
-
-library.monotonicTime = _lent_clock
-
-
-def lend_clock(clock: Callable[[], float]) -> Callable[[], float]:
-    """Lets the library read this clock from now on. Returns the one that it had before."""
-    global _clock
-    former, _clock = _clock, clock
-    return former
-
-
 class EntryLog(Protocol):
     """The interface of the library's journal, and our additions to it. Items are (command, index, term)."""
 
     newborn: bool
+    unsealed_bytes: int
 
     @property
     def rejoining(self) -> bool: ...
@@ -145,12 +129,13 @@ class EntryLog(Protocol):
     def __getitem__(self, item: Any) -> Any: ...
     def __len__(self) -> int: ...
     def sync(self) -> None: ...
+    def seal(self) -> None: ...
+    def write_sealed(self) -> None: ...
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None: ...
     def getCurrentTerm(self) -> int: ...
     def getVotedForNodeId(self) -> str | None: ...
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None: ...
     def getRaftCommitIndex(self) -> int: ...
-    def onOneSecondTimer(self) -> None: ...
     def begin_rejoining(self) -> None: ...
     def finish_rejoining(self) -> None: ...
     def _destroy(self) -> None: ...
@@ -159,7 +144,7 @@ class EntryLog(Protocol):
 class Outbox(Transport):  # type: ignore[misc]  # the library has no types
     """Sends the two messages that the library's own code still sends. The engine sends all others."""
 
-    def __init__(self, send: Callable[[str, Message], bool], is_pair: Callable[[], bool]) -> None:
+    def __init__(self, send: Callable[[Node, Message], bool], is_pair: Callable[[], bool]) -> None:
         super().__init__(None, None, ())
         self._send_message = send
         self._is_pair = is_pair
@@ -174,7 +159,7 @@ class Outbox(Transport):  # type: ignore[misc]  # the library has no types
             wire = Vote(message["term"])
         else:
             raise UnfitLibrary(f"the library sends a {kind!r}, which the engine should have replaced")
-        return self._send_message(node.id, wire)
+        return self._send_message(node, wire)
 
 
 class _NoPoller:
@@ -187,21 +172,12 @@ class _NoPoller:
 class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
     """A SyncObj without threads, sockets, files or poller. Its properties give names to the private fields."""
 
-    def __init__(
-        self,
-        node: Node,
-        others: list[Node],
-        journal: EntryLog,
-        send: Callable[[str, Message], bool],
-        clock: Callable[[], float],
-        conf: dict[str, Any],
-    ) -> None:
+    synced_index: int
+
+    def __init__(self, node: Node, others: list[Node], journal: EntryLog) -> None:
         """``node``: our own node, even if it is an observer. The library gives votes only if it has a node of its
         own, and an observer may have to vote (raft/consensus/membership.py)."""
         check_library()
-        self.clock = clock
-        self.election_deadline = float("inf")
-        """When this replica asks for pre-votes, unless it hears from a leader before."""
         self._stands = False
         # Without appendEntriesUseBatch the library would open a pipe to wake its poller.
         settings = SyncObjConf(
@@ -209,30 +185,39 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
             appendEntriesUseBatch=True,
             dynamicMembershipChange=False,
             pollerType="poll",
-            **conf,
+            leaderFallbackTimeout=inf,
         )
-        former = lend_clock(clock)
-        try:
-            super().__init__(node, others, settings, transport=Outbox(send, self.is_pair))
-        finally:
-            lend_clock(former)
+        super().__init__(node, others, settings, transport=Outbox(self.send, self.is_pair))
         check_fields(self)
         self._poller = _NoPoller()
         # The library's dump file is never used. The engine has its own snapshots.
         self._SyncObj__needLoadDumpFile = False
         self._SyncObj__raftLog = journal
+        self._SyncObj__numOneSecondDumps = self._SyncObj__newAppendEntriesTime = inf
+
+    def send(self, node: Node, message: Message) -> bool:
+        """Sends a message. If this returns False, it surely does not arrive."""
+        raise NotImplementedError
+
+    def restart_election_timer(self) -> None:
+        raise NotImplementedError
 
     def is_pair(self) -> bool:
         """Whether the cluster surely has two voters only."""
         raise NotImplementedError
 
-    # --- when an election begins ---------------------------------------------------------------------------------
-    # The library's tick begins an election when its deadline has passed. It syncs the journal before it looks, so
-    # any real time in that field may pass unnoticed. Then it would skip the pre-vote, also on a replica that must
-    # not be a candidate. So the library never sees a time there: it sees "never", or "now" if we have decided so.
+    # --- the tick -----------------------------------------------------------------------------------------------
 
     def tick(self, stands: bool) -> None:
-        """Runs the library's tick. It makes this replica a candidate if ``stands`` is true, and never otherwise."""
+        """Runs the library's tick, which does only this:
+
+        1. It makes this replica a candidate if ``stands`` is true, and never otherwise.
+        2. On a leader it commits what a majority has, up to ``synced_index``.
+        3. It calls our ``_checkCommandsToApply`` and ``_SyncObj__tryLogCompaction``.
+
+        The tick compares its clock with four times: for an election, a heartbeat, a leader's resignation and a
+        sync. All four are infinite. A real time could pass after we have looked at it, and then the library would
+        skip the pre-vote, also on a replica that must not be a candidate."""
         self._stands = stands
         try:
             SyncObj._onTick(self, 0.0)
@@ -241,13 +226,19 @@ class LibraryCore(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @property
     def _SyncObj__raftElectionDeadline(self) -> float:
-        return float("-inf") if self._stands else float("inf")
+        return -inf if self._stands else inf
 
     @_SyncObj__raftElectionDeadline.setter
     def _SyncObj__raftElectionDeadline(self, at: float) -> None:
-        self.election_deadline = (
-            at  # the library restarts the timer when it gives a vote, or begins an election
-        )
+        self.restart_election_timer()  # the library has given a vote, or begun an election
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        return inf  # the library would draw from the global random source
+
+    def _SyncObj__getEntries(self, index: int, count: int) -> Any:
+        # Only the commit rule calls this. It takes for granted that the leader has stored each entry that it gets.
+        at = index - self.first_index
+        return self.log[at : at + count] if index <= self.synced_index else []
 
     # --- the library's private fields, by plain names -----------------------------------------------------------
     # The library's constructor reads every attribute of this object, so these properties must not raise then.

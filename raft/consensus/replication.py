@@ -2,7 +2,8 @@
 
 Follower: It compares the received entries with its log one by one. It deletes entries only where they really
 conflict with the leader's, and never committed ones. It syncs entries before it acknowledges them. All entries that
-arrived together are synced and acknowledged once.
+arrived together are synced and acknowledged once. While a slow sync lasts, it answers with what is synced so far,
+so that the leader knows that it is alive.
 
 Leader: It sends entries without waiting for answers, up to a limit for each peer, and *before* it syncs its own
 journal. Peers that need the same entries get the same message. A peer whose log differs answers from which entry on
@@ -57,13 +58,15 @@ class Replication(SnapshotTransfer):
     def __init__(self, ports: Ports) -> None:
         self._ack: tuple[Node, int] | None = None
         """(leader, index): we must acknowledge to this leader that our log equals its log up to this index."""
+        self._acked = -1
+        """How much of ``_ack`` is acknowledged; -1 if the leader has asked again since."""
         self._told: dict[Node, int] = {}  # the commit index that each peer knows from the messages sent to it
         self._reset: dict[Node, tuple[int, float]] = {}
         self._awaited: dict[Node, int] = {}
         """The index of the last entry that each peer has proposed."""
         self._committed_at_beat = 0
         self._economy = Economy(ports.timings)
-        self._synced_index = 0  # as a leader
+        self._beat_at = 0.0
         self._stored_index = 0
         """As a follower: the entries up to this index are committed as soon as we have synced them."""
         self._leader_saves = False
@@ -96,8 +99,6 @@ class Replication(SnapshotTransfer):
             self._forward_hold = False
         self._leader_saves = m.saves and self.is_patient
         self._SyncObj__leaderCommitIndex = m.commit_index
-        if self._ack is not None and self._ack[0] != node:
-            self._ack = None
         first, last = self.first_index, self.last_index
         previous, entries = m.prev_index, m.entries
         match = previous + len(entries)
@@ -116,6 +117,7 @@ class Replication(SnapshotTransfer):
             self._stored_index = max(match, self._stored_index)
         if m.beat or (m.entries and not commits):
             self._ack = (node, max(match, self._ack[1] if self._ack else 0))
+            self._acked = -1
         committed = min(m.commit_index, match)
         if committed > self.commit_index:
             self.commit_index = committed
@@ -137,7 +139,7 @@ class Replication(SnapshotTransfer):
                         f"{self.entry_term(index)} and committed (commit index {self.commit_index})"
                     )
                 journal.deleteEntriesFrom(index - first)
-                self._drop_lists(index)
+                self._entries_deleted(index)
                 last = index - 1
             journal.add(command, index, term)
             if command[0] == MEMBERS:
@@ -162,22 +164,33 @@ class Replication(SnapshotTransfer):
         return index
 
     def _answer_leader(self) -> None:
-        """Syncs, and then acknowledges all entries that came since the last step.
+        """Syncs, and then acknowledges the entries that are durable.
 
         PySyncObj acknowledges without a sync, so a power loss could take entries that the leader has committed."""
-        self.log.sync()
-        if self._stored_index > self.commit_index:
+        self._sync()
+        if self.synced_index >= self._stored_index > self.commit_index:
             self.commit_index = self._stored_index
         if self._objects and self.leader is not None:
             self._objects = False
-            self._ack = self._ack or (self.leader, 0)
+            self._ack, self._acked = self._ack or (self.leader, 0), -1
         if self._ack is None:
             return
         node, match = self._ack
-        self._ack = None
-        if node == self.leader:
+        if match <= self.synced_index:
+            self._ack = None
+        else:
+            match = self.synced_index
+        if node == self.leader and match > self._acked:
+            self._acked = match
             # The reply contains the term. In PySyncObj it does not, and a late reply could count in a later term.
             self.send(node, self.reply(match))
+
+    def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:
+        # A sync may outlast the term. The next leader's log may differ, so we must not acknowledge or commit by
+        # what the last one has sent.
+        if term > self.term:
+            self._ack, self._stored_index = None, 0
+        super()._SyncObj__setCurrentTerm(term, vote)
 
     # --- leader -------------------------------------------------------------------------------------------------
 
@@ -238,8 +251,7 @@ class Replication(SnapshotTransfer):
                 following[node] = wanted
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        # PySyncObj calls this when a heartbeat is due, and when we become leader. We send later in this step.
-        self._SyncObj__newAppendEntriesTime = self.clock() + self.timings.heartbeat_ms / 1000
+        # PySyncObj calls this when we become leader. We send in the next step.
         self._beat_due = True
 
     def _replicate(self) -> None:
@@ -248,8 +260,10 @@ class Replication(SnapshotTransfer):
         followers = self._SyncObj__otherNodes & connected
         are_patient = followers <= economy.patient and not self._outgoing and self.is_patient
         # A heartbeat tells all peers that the economy has ended, and gives them what was held back.
-        beat, self._beat_due = self._beat_due or (economy.is_on and not are_patient), False
+        now = self.clock()
+        beat = self._beat_due or now >= self._beat_at or (economy.is_on and not are_patient)
         if beat:
+            self._beat_due, self._beat_at = False, now + self.timings.heartbeat_ms / 1000
             self._committed_at_beat = self.commit_index
             economy.beat(self.last_index, are_patient)
         shared: Shared = {}
@@ -260,7 +274,7 @@ class Replication(SnapshotTransfer):
                 self._feed(node, Flags(beat), shared)
         for node in self._SyncObj__readonlyNodes & connected:
             self._feed(node, Flags(beat), shared)
-        self._sync_own()
+        self._sync()
 
     def _feed_sparingly(self, followers: set[Node], shared: Shared) -> None:
         """Sends only what a proposer or a commit waits for, unless it is time for a round."""
@@ -272,8 +286,8 @@ class Replication(SnapshotTransfer):
         asks_all = is_round and economy.lacks_answers(commit, last)
         may_store = others_needed == 1 and commit < last and self._is_settled(self.members[0])
         if may_store and not helpers and economy.has_quick_disk:
-            self._sync_own()
-        stored = may_store and self._synced_index == last
+            self._sync()
+        stored = may_store and self.synced_index == last
         is_owing = commit < last
         for node in followers:
             lacks = following[node] <= last
@@ -285,12 +299,9 @@ class Replication(SnapshotTransfer):
         if is_owing:
             economy.plan_round(now)
 
-    def _sync_own(self) -> None:
-        last, began = self.last_index, self.clock()
-        self.log.sync()
-        if last != self._synced_index:
-            self._synced_index = last
-            self._economy.synced(self.clock() - began)
+    def _synced(self, index: int, votes: int, took_s: float) -> None:
+        super()._synced(index, votes, took_s)
+        self._economy.synced(took_s)
 
     def _feed(self, node: Node, flags: Flags, shared: Shared) -> None:
         following = self._SyncObj__raftNextIndex
@@ -354,7 +365,5 @@ class Replication(SnapshotTransfer):
         self._told.clear()
         self._reset.clear()
         self._awaited.clear()
-        self._ack = None
         self._economy = Economy(self.timings)
-        self._synced_index = self._stored_index = 0
         self._leader_saves = self._objects = False

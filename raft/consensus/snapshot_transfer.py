@@ -235,7 +235,6 @@ class SnapshotTransfer(Memberships):
             # We have applied more than this snapshot contains. Do not install it: that would set the state machine
             # back, as PySyncObj does. Acknowledge it, because our applied entries equal the leader's.
             self._receive(None)
-            self.log.sync()
             self.send(node, self.reply(m.index))
             return
         if self._arrived is not None:
@@ -303,7 +302,7 @@ class SnapshotTransfer(Memberships):
         else:
             journal.clear()
             journal.add(NO_OP_COMMAND, index, term)
-            self._drop_lists(index)
+            self._entries_deleted(index)
         journal.sync()
         self._restore_list(kept, index)
         self.applied_index = index

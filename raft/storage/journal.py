@@ -14,15 +14,17 @@ After a failed write or sync, the journal refuses everything. The kernel may hav
 not write, so a later sync could succeed although data is missing. The node must stop, and open the store again.
 
 The interface is that of ``pysyncobj.journal.Journal``, with ``sync`` added. Its positions are list positions, not
-Raft indices. Only one thread may use a journal. Byte format: raft/storage/format.py; opening:
-raft/storage/recovery.py.
+Raft indices. Only one thread may use a journal, but others may wait for the disk in its place: see ``write_sealed``
+and ``sync_mark``. Byte format: raft/storage/format.py; opening: raft/storage/recovery.py.
 """
 
 from __future__ import annotations
 
 import os
+import threading
+from collections import deque
 from struct import Struct
-from typing import NoReturn, overload
+from typing import NamedTuple, NoReturn, overload
 
 from google_crc32c import extend as crc32c_extend
 from google_crc32c import value as crc32c
@@ -30,6 +32,7 @@ from google_crc32c import value as crc32c
 from oncekeeper.raft.storage.files import OS_FILES, Files
 from oncekeeper.raft.storage.format import (
     BATCH_BODY_BYTES_MAX,
+    BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
     VOTE_BYTES_MAX,
     RecordKind,
@@ -80,14 +83,30 @@ class _Refusing(list[Entry]):
     __getitem__ = __len__ = __iter__ = __bool__ = _refuse
 
 
+class _Sealed(NamedTuple):
+    """A batch that waits to be written, and the journal's state at its end."""
+
+    body: list[bytes]
+    body_bytes: int
+    records: int
+    commit_index: int
+    oldest: int
+    next_segment: tuple[int, int, int, str | None] | None
+    """If the batch fills its segment: the next index, oldest segment, term and vote, for the next one's header."""
+
+
 class RaftJournal:
-    """The journal of one replica. Use ``RaftJournal.open`` to get one. Not for use by several threads at once."""
+    """The journal of one replica. Use ``RaftJournal.open`` to get one."""
 
     def __init__(self, directory: str, files: Files, cluster: bytes, segment_bytes: int) -> None:
         self._directory, self._files = directory, files
         self._segment_bytes = segment_bytes
         self._segments = Segments(files, directory, cluster)
-        self._segment = 0  # equals self._segments.number; a copy, because ``add`` is called for every entry
+        self._segment = 0  # the one that will get the next batch
+        self._segment_size = 0  # with the sealed batches
+        self._sealed: deque[_Sealed] = deque()
+        self._writing = threading.Lock()
+        self._marking = threading.Lock()
         self._oldest = 1
         self._entries: list[Entry] = []
         self._runs: list[tuple[int, int]] = []  # (first index still needed, its segment), ascending
@@ -95,7 +114,7 @@ class RaftJournal:
         self._term = 0
         self._vote: str | None = None
         self._batch: list[bytes] = []
-        self._batch_bytes = self._batch_records = 0
+        self.unsealed_bytes = self._batch_records = 0
         self._commit_index = 1
         self._failed: str | None = None
         self._rejoining = files.exists(f"{directory}/{REJOINING_NAME}")
@@ -130,12 +149,14 @@ class RaftJournal:
             found = recover(files, path, cluster)
             if found is None:
                 journal._segments.create()
-                journal._begin_segment()
+                journal._segments.begin_next(0, 1, 0, None, 1)
             else:
                 journal._resume(found)
         except OSError as error:
             journal._segments.close()
             journal._fail(f"opening {path}", error)
+        journal._segment = journal._segments.number
+        journal._segment_size = journal._segments.sizes[journal._segment]
         return journal
 
     def _resume(self, found: Recovered) -> None:
@@ -145,18 +166,16 @@ class RaftJournal:
         self._commit_index = found.mark.commit_index
         self.torn_bytes = found.torn_bytes
         self._segments.resume(found)
-        self._segment = self._segments.number
 
     def _destroy(self) -> None:
         """Syncs and closes the journal. After a failure it only closes it."""
         try:
             if self._failed is None:
                 self.sync()
-                self._segments.sync_mark()
-        except OSError as error:
-            self._fail("closing", error)
+                self.sync_mark()
         finally:
-            self._segments.close()
+            with self._writing, self._marking:
+                self._segments.close()
             self._refuse_from_now_on(self._failed or f"the journal in {self._directory} is closed")
 
     close = _destroy
@@ -174,39 +193,59 @@ class RaftJournal:
         size = len(command)
         tail = _TAIL(size, 1, idx, term)  # the same as encode_record, written out here because it is faster
         self._batch += (_U32(crc32c_extend(crc32c(tail), command)), tail, command)
-        self._batch_bytes += RECORD_HEADER_BYTES + size
+        self.unsealed_bytes += RECORD_HEADER_BYTES + size
         self._batch_records += 1
         self._entries.append((command, idx, term))
         self._next_index = idx + 1
 
     def sync(self) -> None:
         """Makes all changes since the last call durable, with one write and one fdatasync."""
+        try:
+            self.seal()
+            self.write_sealed()
+        except JournalFailed as error:
+            self._refuse_from_now_on(str(error))
+            raise
+
+    def seal(self) -> None:
+        """Ends the present batch, so that ``write_sealed`` writes it. Later changes belong to the next one."""
         self._refuse_if_failed()
         if not self._batch:
             return
-        if self._batch_bytes > BATCH_BODY_BYTES_MAX:
+        if self.unsealed_bytes > BATCH_BODY_BYTES_MAX:
             raise ValueError(
-                f"{self._batch_bytes} bytes in one batch; sync before {BATCH_BODY_BYTES_MAX} are added"
+                f"{self.unsealed_bytes} bytes in one batch; sync before {BATCH_BODY_BYTES_MAX} are added"
             )
-        segments = self._segments
-        try:
-            segments.append(self._batch, self._batch_bytes, self._batch_records, self._commit_index)
-            self._batch, self._batch_bytes, self._batch_records = [], 0, 0
-            segments.drop_below(self._oldest)
-            if segments.sizes[self._segment] >= self._segment_bytes:
-                self._begin_segment()
-        except OSError as error:
-            self._fail(f"writing {segments.path}", error)
+        size, next_segment = self.unsealed_bytes, None
+        self._segment_size += BATCH_HEADER_BYTES + size
+        if self._segment_size >= self._segment_bytes:
+            next_segment = (self._next_index, self._oldest, self._term, self._vote)
+            self._segment, self._segment_size = self._segment + 1, 0
+        self._sealed.append(
+            _Sealed(self._batch, size, self._batch_records, self._commit_index, self._oldest, next_segment)
+        )
+        self._batch, self.unsealed_bytes, self._batch_records = [], 0, 0
 
-    def _begin_segment(self) -> None:
-        self._segments.begin_next(self._next_index, self._oldest, self._term, self._vote, self._commit_index)
-        self._segment = self._segments.number
+    def write_sealed(self) -> None:
+        """Makes all sealed batches durable, in their order. Any thread may call this."""
+        segments = self._segments
+        with self._writing:
+            self._refuse_if_failed()
+            try:
+                while self._sealed:
+                    batch = self._sealed.popleft()
+                    segments.append(batch.body, batch.body_bytes, batch.records, batch.commit_index)
+                    segments.drop_below(batch.oldest)
+                    if batch.next_segment is not None:
+                        segments.begin_next(*batch.next_segment, batch.commit_index)
+            except OSError as error:
+                self._fail(f"writing {segments.path}", error)
 
     def _append(self, kind: RecordKind, index: int, term: int, payload: bytes = b"") -> None:
         self._refuse_if_failed()
         record = encode_record(kind, index, term, payload)
         self._batch.append(record)
-        self._batch_bytes += len(record)
+        self.unsealed_bytes += len(record)
         self._batch_records += 1
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
@@ -260,7 +299,9 @@ class RaftJournal:
     # --- term, vote, commit index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Sets term and vote, and syncs. The term must not fall, and a vote must not change within its term."""
+        """Sets term and vote. Durable after the next ``sync``.
+
+        The term must not fall, and a vote must not change within its term."""
         if term < self._term:
             raise ValueError(f"term {term} is below the current term {self._term}")
         if term == self._term and self._vote not in (None, votedForNodeId):
@@ -271,9 +312,7 @@ class RaftJournal:
         if len(vote) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id of {len(vote)} bytes; at most {VOTE_BYTES_MAX} are kept")
         self._append(RecordKind.TERM, int(votedForNodeId is not None), term, vote)
-        # Set them before the sync: it may begin a new segment, whose header must contain the new values.
         self._term, self._vote = term, votedForNodeId
-        self.sync()
 
     def getCurrentTerm(self) -> int:
         self._refuse_if_failed()
@@ -329,13 +368,16 @@ class RaftJournal:
             self._fail("removing the rejoining marker", error)
         self._rejoining = False
 
-    def onOneSecondTimer(self) -> None:
-        """Syncs the mark, so that after a power loss damage in the last batch is not taken for a torn tail."""
-        self.sync()
-        try:
-            self._segments.sync_mark()
-        except OSError as error:
-            self._fail("syncing the mark", error)
+    def sync_mark(self) -> None:
+        """Syncs the mark, so that after a power loss damage in the last batch is not taken for a torn tail.
+
+        Any thread may call this."""
+        with self._marking:
+            self._refuse_if_failed()
+            try:
+                self._segments.sync_mark()
+            except OSError as error:
+                self._fail("syncing the mark", error)
 
     # --- failure
 
@@ -344,7 +386,8 @@ class RaftJournal:
             f"{doing} failed: {error}. What reached the disk is unknown, so this journal takes and gives nothing "
             "more: stop the node, mend the disk (space, permissions, hardware) and start it again"
         )
-        self._refuse_from_now_on(why)
+        # This may be another thread, so the entries stay readable until the owner has heard of the failure.
+        self._failed = why
         raise JournalFailed(why) from error
 
     def _refuse_if_failed(self) -> None:

@@ -115,8 +115,8 @@ class Segments:
 
     def sync_mark(self) -> None:
         if self._mark is not None and not self._mark_is_synced:
+            self._mark_is_synced = True  # first, because another thread may write the mark during the sync
             self._mark.fdatasync()
-            self._mark_is_synced = True
 
     def close(self) -> None:
         for file in (self._file, self._mark):

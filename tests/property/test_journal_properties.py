@@ -22,7 +22,22 @@ from oncekeeper.raft.storage.journal import (
 
 DIRECTORY = "/node/raft"
 SEGMENT_BYTES = 700  # small, so that a few operations make and drop segments
-WORDS = ("add", "add", "add", "add", "sync", "sync", "cut", "drop", "vote", "clear", "timer")
+WORDS = (
+    "add",
+    "add",
+    "add",
+    "add",
+    "sync",
+    "sync",
+    "cut",
+    "drop",
+    "vote",
+    "clear",
+    "mark",
+    "seal",
+    "seal",
+    "write",
+)
 
 
 @dataclass
@@ -73,9 +88,17 @@ class Run:
         elif word == "vote":
             model.term += 1
             model.vote = rng.choice((None, "n1:1", "n2:2"))
-            self._synced(lambda: journal.setCurrentTerm(model.term, model.vote))
-        elif word in ("sync", "timer"):
-            self._synced(journal.sync if word == "sync" else journal.onOneSecondTimer)
+            journal.setCurrentTerm(model.term, model.vote)
+        elif word == "sync":
+            self._synced(journal.sync)
+        elif word == "mark":
+            journal.sync_mark()
+        elif word == "seal":
+            journal.seal()
+            self.allowed.append(model.copy())
+        elif word == "write":
+            journal.write_sealed()
+            self.allowed = [self.allowed[-1]]
 
     def _base(self) -> int:
         """The next index of an emptied journal: after a cut it must follow, after a clear it may be any."""

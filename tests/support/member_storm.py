@@ -12,7 +12,7 @@ from typing import Any
 
 from oncekeeper.raft.consensus.base import Limits
 from oncekeeper.raft.members import GET_VOTE, STAY, Member, Members, MembersChange, encode_change
-from oncekeeper.raft.messages import MEMBERS, ForwardedCommands, Message
+from oncekeeper.raft.messages import MEMBERS, AppendReply, ForwardedCommands, Message, Vote, VoteRequest
 from tests.support.raft_net import MemoryJournal, MemorySnapshots, Net
 
 WISHES = (GET_VOTE, GET_VOTE, GET_VOTE, STAY)
@@ -30,6 +30,21 @@ class Witness:
         self.leaders: dict[int, str] = {}
         self.committed = 0
 
+    def hear(self, net: Net, source: str, target: str, message: Message) -> None:
+        """Checks that the sender's disk has all that the message promises."""
+        journal, leader = net[source].journal, net[target].engine
+        if not isinstance(message, Vote | VoteRequest | AppendReply) or message.term < journal.synced_vote[0]:
+            return
+        term, vote = journal.synced_vote
+        if message.term > term or (isinstance(message, Vote) and vote != target):
+            raise TwoTruths(f"{source} sends {message}, and its disk has term {term} and vote {vote}")
+        if isinstance(message, AppendReply) and leader.is_leader and leader.term == term:
+            index = message.match
+            if index >= max(leader.first_index, journal.synced[0][1]):
+                ours = [each[2] for each in journal.synced if each[1] == index]
+                if index > leader.last_index or ours != [leader.entry_term(index)]:
+                    raise TwoTruths(f"{source} acknowledges index {index}, which its disk lacks")
+
     def watch(self, net: Net) -> None:
         for name, node in net.nodes.items():
             engine = node.engine
@@ -45,9 +60,10 @@ class Witness:
 
 
 class MemberStorm:
-    def __init__(self, seed: int, losses: bool = False) -> None:
-        """``losses``: journals are lost, too, however many. There may be no leader any more then."""
-        self.losses = losses
+    def __init__(self, seed: int, losses: bool = False, slow: bool = False) -> None:
+        """``losses``: journals are lost, too, however many. There may be no leader any more then.
+        ``slow``: the disks change their speed all the time."""
+        self.losses, self.slow = losses, slow
         self.chance = random.Random(seed)
         self.net = Net(
             voters=self.chance.choice([1, 2, 3, 3, 4]),
@@ -62,6 +78,7 @@ class MemberStorm:
         self.net.connect_all()
 
     def _alter(self, source: str, target: str, message: Message) -> list[Message]:
+        self.witness.hear(self.net, source, target, message)
         roll = self.chance.random()
         if roll < 0.03:
             return []
@@ -117,6 +134,8 @@ class MemberStorm:
         net, draw = self.net, self.chance
         for number in range(rounds):
             name = draw.choice(sorted(net.nodes))
+            if self.slow:
+                net[draw.choice(sorted(net.nodes))].slow_down(draw.choice([0.0, 0.03, 0.1, 0.5, 2.0]))
             roll = draw.random()
             if roll < 0.25:
                 if name not in net.down:
@@ -172,6 +191,8 @@ class MemberStorm:
         """Ends the storm: all nodes run again, except for those that were removed. Returns the last list."""
         net = self.net
         net.alter = lambda source, target, message: [message]
+        for node in net.nodes.values():
+            node.sync_s = 0.0
         for name in sorted(net.down):
             net.restart(name)
         net.connect_all()
@@ -192,8 +213,8 @@ class MemberStorm:
         return net[leader].engine.members[1]
 
 
-def storm(seed: int, rounds: int = 80) -> MemberStorm:
-    made = MemberStorm(seed)
+def storm(seed: int, rounds: int = 80, slow: bool = False) -> MemberStorm:
+    made = MemberStorm(seed, slow=slow)
     made.run(rounds)
     members = made.calm()
     _compare(made, members)

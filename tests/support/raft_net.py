@@ -39,6 +39,9 @@ class MemoryJournal:
         self.synced: list[tuple[bytes, int, int]] = []
         self.term = 0
         self.vote: str | None = None
+        self.synced_vote: tuple[int, str | None] = (0, None)
+        self.sealed: tuple[list[tuple[bytes, int, int]], int, str | None] | None = None
+        self.unsealed_bytes = 0
         self.syncs = 0
         self.closed = False
         self.rejoining = False
@@ -57,7 +60,7 @@ class MemoryJournal:
     def after_power_cut(self) -> MemoryJournal:
         other = MemoryJournal()
         other.entries, other.synced = list(self.synced), list(self.synced)
-        other.term, other.vote = self.term, self.vote
+        other.term, other.vote = other.synced_vote = self.synced_vote
         other.rejoining, other.newborn = self.rejoining, self.newborn
         return other
 
@@ -82,13 +85,19 @@ class MemoryJournal:
         return len(self.entries)
 
     def sync(self) -> None:
-        if self.dirty:
-            self.syncs += 1
-            self.synced = list(self.entries)
+        self.seal()
+        self.write_sealed()
+
+    def seal(self) -> None:
+        self.sealed = list(self.entries), self.term, self.vote
+
+    def write_sealed(self) -> None:
+        if self.sealed is not None:
+            self.syncs += self.sealed[0] != self.synced
+            self.synced, self.synced_vote, self.sealed = self.sealed[0], self.sealed[1:], None
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         self.term, self.vote = term, votedForNodeId
-        self.sync()
 
     def getCurrentTerm(self) -> int:
         return self.term
@@ -101,9 +110,6 @@ class MemoryJournal:
 
     def getRaftCommitIndex(self) -> int:
         return 1
-
-    def onOneSecondTimer(self) -> None:
-        pass
 
     def _destroy(self) -> None:
         self.closed = True
@@ -155,7 +161,13 @@ class Node:
         self.sequence = 0
         self.incarnations = 0
         self.defer_background = False
+        self.sync_s = 0.0
         self.start()
+
+    def slow_down(self, sync_s: float) -> None:
+        """From now on the work of a thread takes so long, and the engine knows that its disk is slow."""
+        self.sync_s = sync_s
+        self.engine._took_s.append(sync_s)
 
     def start(self) -> None:
         self.incarnations += 1
@@ -166,6 +178,7 @@ class Node:
         self.restores: list[int] = []
         self.sent: list[tuple[str, Message]] = []
         self.deferred: list[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]]] = []
+        self.working: list[tuple[float, Callable[[], None]]] = []
         self.engine = Engine(
             Ports(
                 node_id=self.name,
@@ -223,7 +236,13 @@ class Node:
         self.restores.append(index)
 
     def background(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        self.deferred.append((work, done))
+        if self.sync_s:
+            self.working.append((self.net.clock.now + self.sync_s, lambda: done(work(), None)))
+        else:
+            self.deferred.append((work, done))
+
+    def due(self) -> float:
+        return min([self.engine.deadline(), *(at for at, _ in self.working)])
 
     def finish_background(self) -> None:
         for work, done in self.deferred[:]:
@@ -328,6 +347,9 @@ class Net:
                 if not node.defer_background and node.deferred:
                     node.finish_background()
                     quiet = False
+                for each in [each for each in node.working if each[0] <= self.clock.now]:
+                    node.working.remove(each)
+                    each[1]()
                 if node.woken or node.engine.deadline() <= self.clock.now:
                     node.step()
                     quiet = False
@@ -347,7 +369,7 @@ class Net:
             if until is not None and until():
                 return
             due = min(
-                (node.engine.deadline() for name, node in self.nodes.items() if name not in self.down),
+                (node.due() for name, node in self.nodes.items() if name not in self.down),
                 default=end,
             )
             if due >= end:

@@ -256,14 +256,20 @@ class WatchedReplica(Replica):
     async def start(self) -> None:
         await super().start()
         assert self._engine is not None
-        journal, sync = self._engine.log, self._engine.log.sync
+        journal = self._engine.log
+        seal, write, sealed = journal.seal, journal.write_sealed, []
 
-        def watched_sync() -> None:
-            sync()
-            self._process.world.judge.synced(self.config.node_id, *journal[-1][1:])
+        def watched_seal() -> None:
+            seal()
+            sealed.append(journal[-1][1:])
 
-        journal.sync = watched_sync  # type: ignore[method-assign]
-        watched_sync()
+        def watched_write() -> None:
+            write()
+            while sealed:
+                self._process.world.judge.synced(self.config.node_id, *sealed.pop())
+
+        journal.seal, journal.write_sealed = watched_seal, watched_write  # type: ignore[method-assign]
+        journal.sync()
 
     def applied(self, index: int, term: int, command: bytes, result: object) -> None:
         assert self._engine is not None

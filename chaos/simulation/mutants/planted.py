@@ -53,6 +53,7 @@ from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.writer import rounds
+from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
@@ -148,9 +149,11 @@ PLANTS = (
     Plant(
         "stored-before-the-sync",
         "a leader tells a follower that it has stored an entry, and has not synced it",
-        several(
-            edit(Replication, "_sync_own", "self.log.sync()", "self._economy.is_on or self.log.sync()"),
-            edit(Replication, "_replicate", "economy.beat(", "self.log.sync()\n        economy.beat("),
+        edit(
+            Durability,
+            "_sync",
+            "self.log.sync()\n        took_s",
+            "self._economy.is_on or self.log.sync()\n        took_s",
         ),
         {"economy": True, "nodes": 3},
     ),
@@ -309,7 +312,7 @@ PLANTS = (
     Plant(
         "failed-sync-forgiven",
         "after a failed sync the journal goes on as if nothing had been lost",
-        edit(RaftJournal, "sync", 'self._fail(f"writing {segments.path}", error)', "pass"),
+        edit(RaftJournal, "write_sealed", 'self._fail(f"writing {segments.path}", error)', "pass"),
         DISKS_FAIL,
     ),
     Plant(

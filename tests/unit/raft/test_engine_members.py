@@ -10,6 +10,7 @@ from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.raft.consensus.base import EngineCorrupt, Limits
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.membership import Memberships
+from oncekeeper.raft.consensus.replication import Replication
 from oncekeeper.raft.members import GET_VOTE, OBSERVE, Member, Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS, AppendEntries, Message, PreVoteRequest, ProposeRefused, Vote
 from tests.support.member_storm import TwoTruths, Witness, storm, storm_with_lost_journals
@@ -119,7 +120,7 @@ def test_a_list_that_no_majority_stored_is_taken_back():
     net[leader].propose(encode_change(MembersChange(0, net[leader].engine.members[1].without(gone))), MEMBERS)
     net.settle()
     assert gone not in voting(net, leader)
-    net.run(3, lambda: net.leaders() and net.leaders() != [leader])
+    net.run(3, lambda: net.leaders() and leader not in net.leaders())
     net.propose(net.leaders()[0], b"x")
     net.join(leader)
     net.run(2)
@@ -422,7 +423,7 @@ def test_the_storm_sees_a_voter_that_lost_its_journal_and_votes_nevertheless():
     [
         (Memberships, "_is_settled", "index <= self.commit_index and ", ""),
         (Memberships, "_count_voters", "voters: set[Node] = set()", "voters: set[Node] = set(before)"),
-        (Memberships, "_drop_lists", "self._lists[-1][0] >= index", "False"),
+        (Replication, "_take_entries", "self._entries_deleted(index)", "self.synced_index = index - 1"),
     ],
     ids=["a second change at once", "a removed node still counts", "a deleted list stays in force"],
 )

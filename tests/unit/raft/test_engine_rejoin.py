@@ -175,18 +175,19 @@ def test_of_two_voters_a_newborn_one_does_not_lead_the_one_that_lost_its_journal
 
 
 def stall_once(net: Net, name: str) -> None:
-    """The sync that the library's tick makes each second takes longer than any election timeout."""
-    journal = net[name].journal
+    """The node stalls for longer than any election timeout, after it has decided whether it stands."""
+    engine = net[name].engine
 
-    def sync() -> None:
-        del journal.onOneSecondTimer
+    def tick(stands: bool) -> None:
+        del engine.tick
         net.clock.now += 2 * net.timings.election_ms_max / 1000
+        engine.tick(stands)
 
-    journal.onOneSecondTimer = sync
+    engine.tick = tick
 
 
 @pytest.mark.parametrize("name", ["n1", "o1"], ids=["a voter without a pre-vote", "an observer"])
-def test_a_slow_sync_makes_no_candidate_of(name: str):
+def test_a_stall_makes_no_candidate_of(name: str):
     net = Net(observers=1)
     net.elect()
     net.alter = lambda source, target, message: []
@@ -195,11 +196,11 @@ def test_a_slow_sync_makes_no_candidate_of(name: str):
     stall_once(net, name)
     net.clock.now += 1
     net[name].step()
-    assert "onOneSecondTimer" not in vars(net[name].journal), "the sync was made"
+    assert "tick" not in vars(net[name].engine), "it has stalled"
     assert net[name].engine.term == term
 
 
-def test_a_slow_sync_makes_no_leader_of_a_voter_that_has_not_got_its_journal_back():
+def test_a_stall_makes_no_leader_of_a_voter_that_has_not_got_its_journal_back():
     net = Net()
     leader = net.elect()
     loser, behind = (name for name in net.voters if name != leader)

@@ -141,7 +141,7 @@ def test_after_a_failed_write_or_sync_the_journal_refuses_everything(operation: 
         lambda: len(journal),
         lambda: journal.setCurrentTerm(9, None),
         lambda: journal.deleteEntriesTo(1),
-        journal.onOneSecondTimer,
+        journal.sync_mark,
     ):
         with pytest.raises(JournalFailed):
             refused()
@@ -196,7 +196,7 @@ def test_damage_to_the_last_batch_is_no_torn_tail_a_second_later_or_after_a_rest
     for index in (1, 2, 3):
         journal.add(b"", index, 1)
         journal.sync()
-    journal.onOneSecondTimer()
+    journal.sync_mark()
     refuses_damage_to_its_last_batch(files)
     journal.add(b"", 4, 1)
     journal.sync()
