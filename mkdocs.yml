@@ -79,6 +79,7 @@ nav:
       - internals/architecture.md
       - internals/ledger.md
       - internals/crashes.md
+      - internals/pauses.md
       - internals/invariants.md
       - internals/simulation.md
       - internals/fault-suite.md
