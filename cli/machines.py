@@ -40,6 +40,7 @@ from oncekeeper.node.cluster.directory import ClusterDirectory, exists, open_clu
 from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.node.cluster.free_ports import is_answered, is_this_machine
 from oncekeeper.node.cluster.supervisor import refuse_other_user
+from oncekeeper.text.words import counted
 
 node_app = Typer()
 
@@ -323,6 +324,24 @@ def remove(
     members = wait_for(api, timeout, f"{node} has not left", lambda rows: node not in rows)
     text = f"{node} was removed; its name is never used again, and its directory may be deleted"
     tell(members, json, text)
+
+
+@node_app.command("lost")
+def lost(
+    name: Annotated[str, Argument(help="The node or remote worker, as `oncekeeper attention` names it.")],
+    cluster: ClusterOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Say that a node or remote worker that is out of reach is dead.
+
+    Its tasks are in doubt at once, instead of after their grace. If it still runs them, they may take effect twice.
+    """
+    answer = connect(cluster).post("/v1/nodes/lost", {"name": name})
+    tell(
+        answer,
+        json,
+        f"{counted(answer['tasks'], 'task is', 'tasks are')} in doubt now: oncekeeper suspect list",
+    )
 
 
 def _add(

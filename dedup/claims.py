@@ -23,11 +23,12 @@ V = TypeVar("V")
 
 
 class OpenClaim(msgspec.Struct, frozen=True, array_like=True, tag="o", gc=False):
-    """A live session has claimed the task: it may run it, or is running it."""
+    """A session has claimed the task: it may run it, or is running it."""
 
     fence: int
     session: int
     attempt: int
+    grace_ms: int = 0  # as in Claim; snapshots have it from version 7 on
 
 
 class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):

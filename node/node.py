@@ -52,6 +52,7 @@ from oncekeeper.node.pools.events import (
     WorkerStartError,
     log_event,
 )
+from oncekeeper.node.pools.pools import LEASE_OVER, NODE_FAILED
 from oncekeeper.node.ports import HttpPart, Parts, PausableWake
 from oncekeeper.node.recovery.copied import OldCopy
 from oncekeeper.node.recovery.recovery import Recovery
@@ -79,6 +80,7 @@ from oncekeeper.raft.ledger.commands import (
     MergeEnded,
     Proposal,
     QueueChanged,
+    ReachChanged,
     Renewed,
     Resolved,
     ScheduleChanged,
@@ -89,6 +91,7 @@ from oncekeeper.raft.ledger.commands import (
     ValuesFreed,
 )
 from oncekeeper.raft.ledger.ledger import Ledger, NewerLedger
+from oncekeeper.raft.ledger.state import LEASES_FROM
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.raft.members import Members
 from oncekeeper.raft.replica import ReplicaStatus
@@ -128,6 +131,9 @@ class Node:
                 node=config.node_id,
                 testimony_wait_ms=config.testimony_wait_ms,
                 check_wait_ms=config.check_wait_ms,
+                grace_ms=config.grace_ms,
+                grace_ms_max=config.grace_ms_max,
+                began_alone=len(config.peers) == 1,
                 delays=self.log.keeps_delayed,
                 served=config.served_queues,
                 tells_errors=not config.encryption_keys,
@@ -151,6 +157,8 @@ class Node:
             on_joined=self._joined,
             on_lease=self._leased,
             on_fenced=self._fenced,
+            on_closed=self.pools.kill_all,
+            spawn=self._spawn,
         )
         self.notes: dict[str, str] = {}
         self.outputs = TaskOutputs(self.records.add_output)
@@ -487,7 +495,7 @@ class Node:
             _log.critical("the node stops: %s", error, exc_info=error if is_ours else None)
             self._shutdown.exit_code = self._shutdown.exit_code or 1
         self._performer.end()
-        self.pools.kill_all()
+        self.pools.kill_all(NODE_FAILED)
         self._stop.set()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> None:
@@ -535,6 +543,8 @@ class Node:
         self.incarnation = incarnation
         self.runners.remote.joined(session)
         self._feed(m.SessionBegan(session))
+        for task_id in self.ledger.stopped_of(session):  # nobody could tell us while we were absent
+            self.stop_task(task_id)
         self._assignment.assign()
         self.guard.hurry()
         self._spawn(self._testify(incarnation))
@@ -547,8 +557,7 @@ class Node:
         self.recorder.lease(self.session.session, deadline_ms, deadline_ms + self.config.fence_margin_ms)
 
     def _fenced(self) -> None:
-        # Kill the workers first. The lease has ended, so nothing else may delay this.
-        self.pools.kill_all()
+        self.pools.return_waiting(LEASE_OVER)
         self.counts.fenced += 1
         self._feed(m.SessionLost())
         self._assignment.assign()
@@ -620,9 +629,9 @@ class Node:
 
     def _noticed(self, event: object, proposal: Proposal) -> None:
         match event:
-            case LeaseOpened(lease) | LeaseClosed(lease):
+            case LeaseOpened(lease) | LeaseClosed(lease) | ReachChanged(lease) if lease > LEASES_FROM:
                 asyncio.get_running_loop().call_soon(self.runners.look, (lease,))
-            case SessionOpened() | SessionClosed():
+            case SessionOpened() | SessionClosed() | ReachChanged():
                 asyncio.get_running_loop().call_soon(self._assignment.assign)
             case Suspected() | QueueChanged() | LimitChanged():
                 self._performer.soon()
@@ -673,6 +682,7 @@ class Node:
             self._compare_ledgers()
             self._assignment.look()
             _ = self.parts.ring.writes  # reads the keys again if it is time, also while there are no tasks
+            self.runners.look_after_pauses()
             self.pools.forget_doubts(self._open_fences)
 
     def _open_fences(self) -> set[int]:

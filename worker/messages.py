@@ -152,6 +152,7 @@ class Work(msgspec.Struct, frozen=True):
     traceparents: tuple[str, ...] = ()  # instead of ``traceparent``, if each task has its own
     claimed_ms: int = 0  # epoch: the claim with this fence is not older than that; 0: unknown
     scheduled_ms: int = 0  # epoch: the time for which a schedule has submitted its only task
+    grace_ms: int = 0  # how long its tasks may run after the lease has ended
 
 
 TOO_LATE = "it came too late for the limit under which it was claimed"

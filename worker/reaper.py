@@ -6,27 +6,24 @@ worker's descendants. When the worker has ended, in whatever way, it kills them.
 worker's journal, and the node does not see the worker's end. So the node runs no check and gives no testimony too
 early.
 
-The reaper also kills the worker when the node's lease has run out. A node that is paused (SIGSTOP, a stalled disk,
-an endless callback) cannot do that. And a worker cannot always stop itself: while a handler holds the interpreter
-lock, no other thread of its process runs. A worker that has never got a task is left alive.
+The reaper also kills the worker when a task has reached its deadline, some time after the node's lease has run out
+(worker/deadlines.py). A node that is paused (SIGSTOP, a stalled disk, an endless callback) cannot do that. And a
+worker cannot always stop itself: while a handler holds the interpreter lock, no other thread of its process runs.
 
 On macOS no process can adopt orphans. There the reaper kills the worker's process group, and the programs that
 have its mark (worker/strays.py). On macOS the worker also survives its reaper, so the worker holds the lock, too.
 
 The worker is forked off before most modules are imported, and before any thread is started.
-
-Workers that never got a task survive a lease because, on a busy machine, restarting them could make the node lose
-the next one.
 """
 
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import select
 import signal
 import struct
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -34,19 +31,12 @@ from functools import partial
 
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX, LOOK_S, USER_SIGNAL, kill_marked, wait_for_lock
 from oncekeeper.worker import strays
+from oncekeeper.worker.deadlines import LOOK_NS, REAPED_AT, time_left_ns
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 PR_SET_DUMPABLE = 4
 PR_SET_CHILD_SUBREAPER = 36
 TFD_TIMER_ABSTIME = 1  # linux/timerfd.h
-LIFE_AT = 168
-"""The offset at which the work journal has the end of the node's lease (CLOCK_BOOTTIME, ns). 0: there is none, so
-nothing runs, and nothing must be killed."""
-UNUSED_AT = 176
-"""The offset of a word in the work journal that is 1 until the worker gets its first task. The node stores 0 before
-it sends the task, and the worker reads the lease after it got it. So if this is 1 after the lease has ended, no
-task has started."""
-NO_LEASE_LOOK_NS = 100_000_000
 KILL_WORKER = USER_SIGNAL
 """The node sends it to the reaper. The node itself knows only the process group in which the worker began."""
 
@@ -79,8 +69,6 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
     wait_for_lock(lock)  # waits until all of the slot's former process is gone
     prctl(PR_SET_CHILD_SUBREAPER, 1)
     reaper = os.getpid()
-    lease_ns = _lease_ns(lock)
-    over_ns = lease_ns if lease_ns <= time.clock_gettime_ns(BOOT_CLOCK) else 0
     worker = os.fork()
     if worker == 0:
         if IS_LINUX:
@@ -98,12 +86,13 @@ def fork_worker(journal: str, node: int, output: int, while_alive: int) -> None:
     unreaped = [worker]
     kill = partial(_kill, reaper, unreaped)
     _outlive_all(node, kill)
+    look = partial(_kill_at_deadline, memoryview(mmap.mmap(lock, 0)), kill)
     if IS_LINUX:
-        _guard(worker, kill, lock, over_ns)
+        _guard(worker, look)
         unreaped.clear()  # once it is reaped, another process may get its pid
         status = _reap(worker)
     else:
-        status = _guard_by_looking(worker, node, kill, lock, over_ns)
+        status = _guard_by_looking(worker, node, kill, look)
         unreaped.clear()
         kill_marked(f"{strays.VARIABLE}={strays.mark_of(lock)}", group=reaper)
     _end_as(status)
@@ -148,17 +137,17 @@ def _begin_group() -> None:
     os.waitpid(other, 0)
 
 
-def _lease_ns(journal: int) -> int:
-    return int.from_bytes(os.pread(journal, 8, LIFE_AT), sys.byteorder)
+def _kill_at_deadline(journal: memoryview, kill: Callable[[], None]) -> int:
+    """Kills the worker if one of its tasks has reached its deadline. Returns the time at which to look again."""
+    now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+    if not (left_ns := time_left_ns(journal, now_ns)):
+        journal[REAPED_AT] = 1
+        kill()
+    return now_ns + (left_ns or LOOK_NS)
 
 
-def _is_unused(journal: int) -> bool:
-    return any(os.pread(journal, 8, UNUSED_AT))
-
-
-def _guard(worker: int, kill: Callable[[], None], journal: int, over_ns: int) -> None:
-    """Returns when the worker has ended. Kills it when the lease is over, but not for ``over_ns``: that lease had
-    ended before the worker was started, and the worker waits for the next one."""
+def _guard(worker: int, look: Callable[[], int]) -> None:
+    """Returns when the worker has ended. Until then it calls ``look`` at each time that the last call returned."""
     libc = ctypes.CDLL(None, use_errno=True)
     timer = libc.timerfd_create(BOOT_CLOCK, 0)  # it also goes on while the machine is suspended
     if timer < 0:
@@ -175,25 +164,17 @@ def _guard(worker: int, kill: Callable[[], None], journal: int, over_ns: int) ->
             if ended.si_pid == worker:
                 return
             os.waitpid(ended.si_pid, 0)  # an orphan, which has become our child
-        lease_ns, now_ns = _lease_ns(journal), time.clock_gettime_ns(BOOT_CLOCK)
-        if lease_ns <= now_ns and lease_ns not in (0, over_ns):
-            if not _is_unused(journal):
-                kill()
-            over_ns = lease_ns
-        # The node does not announce a new lease, so we poll. A lease lasts longer than NO_LEASE_LOOK_NS.
-        at_ns = lease_ns if lease_ns > now_ns else now_ns + NO_LEASE_LOOK_NS
-        spec = struct.pack("=qqqq", 0, 0, *divmod(min(at_ns, 2**62), 10**9))
+        spec = struct.pack("=qqqq", 0, 0, *divmod(min(look(), 2**62), 10**9))
         libc.timerfd_settime(timer, TFD_TIMER_ABSTIME, spec, None)
         if (ends, select.POLLIN) in poll.poll():
             os.read(ends, 4096)
 
 
-def _guard_by_looking(worker: int, node: int, kill: Callable[[], None], journal: int, over_ns: int) -> int:
+def _guard_by_looking(worker: int, node: int, kill: Callable[[], None], look: Callable[[], int]) -> int:
     """Like ``_guard``, but by polling, for systems other than Linux. Returns the worker's wait status."""
     while not (ended := os.waitpid(worker, os.WNOHANG))[0]:
-        lease_ns = _lease_ns(journal)
-        is_over = lease_ns not in (0, over_ns) and lease_ns <= time.clock_gettime_ns(BOOT_CLOCK)
-        if (is_over and not _is_unused(journal)) or os.getppid() != node:
+        look()
+        if os.getppid() != node:
             kill()
         time.sleep(LOOK_S)
     return ended[1]

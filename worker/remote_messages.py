@@ -86,6 +86,9 @@ class Enlistment(msgspec.Struct, frozen=True, array_like=True):
     former: Statement | None = None  # of the lease that it has lost
     replaces_app: bool = False
     source: Annotated[str, Meta(max_length=64)] = ""  # see worker/source_digest.py
+    resumes: bool = (
+        False  # whether it lets tasks run for their grace, and can go on under a lease that was absent
+    )
 
 
 class LeasePing(_Message, frozen=True):
@@ -109,7 +112,7 @@ class Goodbye(_Message, frozen=True):
 class Uncollected(_Message, frozen=True):
     """Tasks that the lease still holds, long after they have ended or should have come. The gateway closes their
     claims. The owner of their partition may never ask: they can stand in the log behind tasks that wait for their
-    places under a limit."""
+    places under a limit. It also answers ``LeaseRenewed.doubted``."""
 
     outcomes: tuple[Outcomes, ...]
 
@@ -126,7 +129,8 @@ class Welcome(_Message, frozen=True):
     gateway: str
     queues: tuple[str, ...]
     lease_ms: int
-    """The worker may work for so long after it has sent an Enlistment or a LeasePing that was confirmed."""
+    """The worker may start tasks for so long after it has sent an Enlistment or a LeasePing that was confirmed."""
+    index: int = 0  # as in LeaseRenewed
 
 
 class LeaseRenewed(_Message, frozen=True):
@@ -134,6 +138,7 @@ class LeaseRenewed(_Message, frozen=True):
     index: int  # the last entry that the gateway's ledger has applied
     open: tuple[tuple[int, Ids], ...]  # the lease's claims there, with their fences
     stopped: tuple[TaskId, ...] = ()  # those of them that somebody has cancelled
+    doubted: tuple[tuple[int, Ids], ...] = ()  # claims that became suspects while the worker was absent
 
 
 class Lapsed(_Message, frozen=True):

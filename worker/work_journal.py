@@ -17,7 +17,7 @@ death of the machine, so the header has the machine's boot id.
   event loop stores a time of its own. If only the loop's time is old, a coroutine is blocking the loop.
 - The node stores the *lease*: until when (CLOCK_BOOTTIME, ns) tasks may be started. Workers read it before each
   task. So no task starts after the lease has ended, even if the node was paused and could not tell the workers.
-  The worker's reaper (worker/reaper.py) kills the worker then, unless it is still *unused*.
+  Running tasks go on for the *grace* in their record. Then the reaper kills the worker (worker/deadlines.py).
 
 The reaper holds an flock on the file until all programs that the worker has started are gone.
 """
@@ -38,8 +38,12 @@ import msgspec
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
 from oncekeeper.host import systems
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.worker.deadlines import ENTRIES_AT as ENTRIES_AT
+from oncekeeper.worker.deadlines import ENTRY as ENTRY
+from oncekeeper.worker.deadlines import ENTRY_BYTES as ENTRY_BYTES
+from oncekeeper.worker.deadlines import ENTRY_COUNT as ENTRY_COUNT
+from oncekeeper.worker.deadlines import GRACE_IN_ENTRY, LIFE_AT, REAPED_AT, UNBOUND, time_left_ns
 from oncekeeper.worker.messages import Mode
-from oncekeeper.worker.reaper import LIFE_AT, UNUSED_AT
 
 MAGIC = b"OKWORK\r\n"
 VERSION = 1
@@ -49,10 +53,6 @@ HEADER = struct.Struct("<8sIIQ64s")  # magic, version, file bytes, incarnation, 
 LEASE_AT = 128
 LOSSY_AT = 136  # 1: there was no room for some records, so a task without a record may have started
 PULSE_AT = 144
-ENTRIES_AT = 12288
-ENTRY = struct.Struct("<QIIIIII")  # fence, mode, data_at, runs, keys, count, crc; it follows the commit word
-ENTRY_BYTES = 64
-ENTRY_COUNT = 4096
 DATA_AT = ENTRIES_AT + ENTRY_BYTES * ENTRY_COUNT
 THREAD_CELLS = 512
 COROUTINE_CELLS = 4096
@@ -165,7 +165,7 @@ class Journal:
         self._view[: len(header)] = header
 
     def put(
-        self, mode: Mode, fence: int, ids: Ids, count: int, state: int = State.NOT_STARTED
+        self, mode: Mode, fence: int, ids: Ids, count: int, state: int = State.NOT_STARTED, grace_ms: int = 0
     ) -> Record | None:
         """Writes a record. Call it before the work is sent. Returns None if there is no room."""
         packed = pack_ids(ids)
@@ -185,11 +185,18 @@ class Journal:
         crc = entry_crc(fence, mode, data_at, runs, keys, count, packed)
         at = ENTRIES_AT + ENTRY_BYTES * entry
         ENTRY.pack_into(view, at + 8, fence, mode, data_at, runs, keys, count, crc)
+        self._words[(at + GRACE_IN_ENTRY) // 8] = grace_ms if mode is Mode.RUN else UNBOUND
         # This one aligned store makes the record valid. If the node is killed before it, the work was never sent.
         # If it is killed after it, the record is complete.
         self._words[at // 8] = 1
-        self._words[UNUSED_AT // 8] = 0
         return Record(entry, data_at, needed, states_at, states)
+
+    def unbind(self, record: Record) -> None:
+        """Call it when all tasks of the record were reported. They are no reason to kill the process any more."""
+        self._words[(ENTRIES_AT + ENTRY_BYTES * record.entry + GRACE_IN_ENTRY) // 8] = UNBOUND
+
+    def time_left_ns(self, now_ns: int) -> int:
+        return time_left_ns(self._view, now_ns)
 
     def free(self, record: Record) -> None:
         """Deletes a record. Call it only after the ledger has confirmed the settlement."""
@@ -202,7 +209,7 @@ class Journal:
         return -(-(16 * len(ids.runs) + KEY_BYTES * len(ids.keys) + count) // GRANULE) * GRANULE
 
     def set_lease(self, until_ns: int, may_start: bool = True) -> None:
-        """Lets the process live until ``until_ns``, and start tasks if ``may_start``."""
+        """Counts the graces from ``until_ns`` on, and lets tasks start until then if ``may_start``."""
         self._words[LIFE_AT // 8] = until_ns
         self._words[LEASE_AT // 8] = until_ns if may_start else 0
 
@@ -220,13 +227,13 @@ class Journal:
         return self._words[at], self._words[at + 1], self._words[at + 2]
 
     @property
-    def is_unused(self) -> bool:
-        """Whether the slot's process has never got a task."""
-        return bool(self._words[UNUSED_AT // 8])
+    def was_reaped(self) -> bool:
+        """Whether the reaper has killed the slot's process at a deadline."""
+        return bool(self._words[REAPED_AT // 8])
 
     def reset(self) -> None:
         """Clears the cells. Call it before another process takes the slot over."""
-        self._words[UNUSED_AT // 8] = 1
+        self._words[REAPED_AT // 8] = 0
         for position in range(0, len(self.cells), 2):
             if self.cells[position]:
                 self.cells[position] = 0

@@ -26,16 +26,16 @@ from oncekeeper.host.systems import rss_bytes
 from oncekeeper.log.embedded.file import log_path
 from oncekeeper.node.cluster.directory import ClusterDirectory, create
 
-# Short times, so that the sessions of dead nodes lapse soon. They have the same proportions as the defaults.
-SETTINGS: dict[str, object] = {
+# Short times, so that the sessions of dead nodes lapse soon.
+TIMEOUTS: dict[str, object] = {
     "session_timeout_ms": 2000,
     "heartbeat_ms": 400,
     "fence_margin_ms": 500,
     "testimony_wait_ms": 1000,
-    "cpu_workers": 1,
-    "io_workers": 1,
-    "io_threads": 4,
+    "grace_ms": 500,
+    "grace_ms_max": 500,
 }
+SETTINGS = TIMEOUTS | {"cpu_workers": 1, "io_workers": 1, "io_threads": 4}
 OWN_APP = "oncekeeper.chaos.workload.app:app"
 ROOT = Path(oncekeeper.__file__).resolve().parents[1]
 LOOK_S = 0.1
@@ -69,6 +69,7 @@ class Nodes(NodeProcesses):
     def __init__(
         self, folder: Path, server: Toxiproxy, target: Target, settings: Mapping[str, object] | None = None
     ) -> None:
+        """A setting that is None has its default."""
         self.folder = folder
         self.home = folder / "home"
         for each in ("traps", "caught", "released"):
@@ -79,7 +80,9 @@ class Nodes(NodeProcesses):
             nodes=3,
             app=OWN_APP if self.is_own else "oncekeeper.chaos.workload.wrapped:app",
             app_dir=target.app_dir,
-            settings={**SETTINGS, **(settings or {})},
+            settings={
+                name: value for name, value in {**SETTINGS, **(settings or {})}.items() if value is not None
+            },
             http_tls=False,  # without TLS, because we ask many times a second; the Raft links do use TLS
         )
         environment = {HOME: str(self.home), **target.environment}

@@ -99,13 +99,13 @@ def effects_precede_their_settles(history: History) -> list[str]:
 
 
 def leases_end_before_their_sessions_lapse(history: History) -> list[str]:
-    """4: when the ledger lapses a session, its node has already stopped its work, by the node's own clock."""
+    """4: when the ledger lapses a session, its node has already stopped starting tasks, by the node's own clock."""
     stops: dict[int, list[h.Lease]] = defaultdict(list)
     for lease in history.leases:
         stops[lease.session].append(lease)
     wrong = []
     for each in history.sessions:
-        if each.why == "lapsed" and each.t_ns:
+        if each.why in ("lapsed", "absent") and each.t_ns:
             told = [lease.stops_ns for lease in stops[each.session] if lease.t_ns <= each.t_ns]
             left_ns = max(told, default=0) - each.t_ns
             if left_ns > 0:

@@ -51,23 +51,21 @@ state."""
 
 
 class Sessions:
-    """Knows for each session at which entries it was opened and closed."""
+    """Knows for each session at which entries it was live, absent and closed."""
 
     def __init__(self, history: History) -> None:
-        self._opened = {each.session: each.index for each in history.sessions if not each.why}
-        self._closed = {each.session: each.index for each in history.sessions if each.why}
-        self._is_known = bool(history.sessions)
+        self._changes: dict[int, list[h.SessionChanged]] = {}
+        for each in history.sessions:
+            self._changes.setdefault(each.session, []).append(each)
 
-    def may_be_open(self, session: int, index: int) -> bool:
-        """Whether the session may have been open at some moment of the entry ``index``."""
-        if not self._is_known:
-            return True
-        return self._opened.get(session, index + 1) <= index <= self._closed.get(session, index)
-
-    def may_be_closed(self, session: int, index: int) -> bool:
-        if not self._is_known:
-            return True
-        return self._opened.get(session, index) >= index or self._closed.get(session, index + 1) <= index
+    def may_be(self, session: int, index: int, *states: str) -> bool:
+        """Whether the session may have been in one of these states at some moment of the entry ``index``."""
+        during = {"closed"}
+        for each in self._changes.get(session, ()):
+            if each.index <= index:
+                state = {"": "live", "back": "live", "absent": "absent"}.get(each.why, "closed")
+                during = {state} if each.index < index else {*during, state}
+        return not self._changes or not during.isdisjoint(states)
 
 
 def answers_fit_the_log(history: History) -> list[str]:
@@ -108,15 +106,17 @@ def _fits(
         if outcome is Outcome.SETTLED:
             # Several nodes may settle for a remote worker. A repetition is accepted even after the lease.
             is_repeated = standings[0].state in (LifeStage.WAITING, LifeStage.DEAD)
-            return taken and (is_repeated or sessions.may_be_open(asked.session, asked.index))
+            return taken and (is_repeated or sessions.may_be(asked.session, asked.index, "live", "absent"))
         if outcome is Outcome.LAPSED:
-            return taken and sessions.may_be_closed(asked.session, asked.index)
+            return taken and sessions.may_be(asked.session, asked.index, "closed")
         if taken or (outcome is Outcome.FENCED and is_open):
             return False
     if outcome is Outcome.GRANTED:
-        return is_open and sessions.may_be_open(asked.session, asked.index)
+        return is_open and sessions.may_be(asked.session, asked.index, "live")
     if outcome is Outcome.LAPSED:
-        return any(sessions.may_be_closed(each, asked.index) for each in (asked.session, asked.holder))
+        return any(
+            sessions.may_be(each, asked.index, "absent", "closed") for each in (asked.session, asked.holder)
+        )
     if outcome is Outcome.FENCED:
         return asked.kind == "SETTLE" or any(
             each.state is LifeStage.SUSPECT and each.fence != asked.fence for each in standings
@@ -155,10 +155,10 @@ def the_log_keeps_the_order_of_time(history: History) -> list[str]:
 
 
 def claims_are_of_open_sessions(history: History) -> list[str]:
-    """3: no claim is granted to a session or lease that has ended, or was never opened."""
+    """3: no claim is granted to a session or lease that is absent, has ended, or was never opened."""
     sessions = Sessions(history)
     return [
         f"{id_text(each.id)}: granted at index {each.index} to session {each.session}, which is not open"
         for each in history.decisions
-        if isinstance(each, h.Claimed) and not sessions.may_be_open(each.session, each.index)
+        if isinstance(each, h.Claimed) and not sessions.may_be(each.session, each.index, "live")
     ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from oncekeeper.chaos.invariants.linearizable import Sessions
 from oncekeeper.chaos.invariants.task_life import LifeStage, lives
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.recording.events import History
@@ -49,14 +50,17 @@ def only_the_holder_causes_doubt(history: History) -> list[str]:
         (each.id, each.fence): each.session for each in history.decisions if isinstance(each, h.Claimed)
     }
     names = {each.session: each.node for each in history.sessions}
-    ends = {each.session: each.index for each in history.sessions if each.why}
+    sessions = Sessions(history)
     return [
         f"{id_text(each.id)} under {each.fence}: in doubt because of {each.node} ({each.why}) at index "
         f"{each.index}, and was claimed for {names[holder]}"
         for each in history.decisions
         if isinstance(each, h.Suspected)
         and (holder := holders.get((each.id, each.fence), 0)) in names
-        and (each.node != names[holder] or (each.why != "doubt" and ends.get(holder) != each.index))
+        and (
+            each.node != names[holder]
+            or (each.why != "doubt" and not sessions.may_be(holder, each.index, "absent", "closed"))
+        )
     ]
 
 

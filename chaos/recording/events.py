@@ -197,7 +197,7 @@ Decision = (
 
 class SessionChanged(HistoryEvent, frozen=True):
     """A node's session or a remote worker's lease was opened (``why`` is empty), or closed: "left", "lapsed" or
-    "replaced"."""
+    "replaced". In between it may be "absent", and then "back"."""
 
     index: int
     session: int

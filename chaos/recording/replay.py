@@ -131,6 +131,9 @@ def sessions_of(effects: c.Effects) -> Iterator[h.SessionChanged]:
             yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation)
         elif isinstance(event, c.SessionClosed):
             yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation, event.why)
+        elif isinstance(event, c.ReachChanged):
+            why = "absent" if event.is_absent else "back"
+            yield h.SessionChanged(effects.index, event.session, event.node, event.incarnation, why)
 
 
 def _settled(index: int, settlements: tuple[c.Settlement, ...], answer: c.Answered) -> Iterator[h.Settled]:

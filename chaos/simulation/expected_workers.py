@@ -5,11 +5,12 @@
 - A task that was claimed for a lease starts only on that worker, and only once under each fence.
 - A lease ends only when its worker runs nothing under it. It lapses only after its end by the worker's clock.
 - While a lease lives, only an attempt whose process has died is in doubt. So no node's death can cause a doubt.
+- No needless doubt: no task is killed before its grace is over, and none is in doubt while it runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from oncekeeper.chaos.invariants.task_life import TaskLife
 from oncekeeper.chaos.recording import events as h
@@ -63,13 +64,21 @@ class ExpectedWorkers:
         if (attempt := self._running.pop(task_id, None)) is not None:
             self._cut_short.add((task_id, attempt[1]))
 
-    def fenced(self, host: str) -> None:
-        """A process on this machine is killed because its lease has run out."""
+    def fenced(self, host: str, running: Collection[TaskId], early_ms: float) -> None:
+        """A process is killed because of its lease, ``early_ms`` before the first deadline of its tasks."""
+        if running:
+            self._record.reached.add("a task is killed at its deadline")
+        if running and early_ms > 1:
+            self._record.violated(
+                9, f"needless doubt: {host} kills tasks {early_ms:.0f} ms before their deadline", *running
+            )
         if self.leases_must_last and host in self.lease_left_ms:
             self._record.violated(9, f"{host} stops its tasks because one node has died")
 
     def suspected(self, decision: h.Suspected) -> None:
         task_id = decision.id
+        if decision.why == "lapsed":
+            self._must_not_run(task_id, "is in doubt")
         if self._lives[task_id].session not in self._hosts:
             return
         self._record.reached.add(f"a remote task is in doubt: {decision.why}")
@@ -85,7 +94,12 @@ class ExpectedWorkers:
         for task_id, (_, _, holder) in self._running.items():
             if holder == lease:
                 self._violated(4, task_id, f"still runs on {host}, whose lease has ended ({event.why})")
-        if event.why == "lapsed" and (left_ms := self.lease_left_ms[host](lease)):
+        self.ended(lease, event.why == "lapsed")
+
+    def ended(self, lease: int, has_lapsed: bool) -> None:
+        """The worker has lost the right to start tasks."""
+        host = self._hosts[lease]
+        if has_lapsed and (left_ms := self.lease_left_ms[host](lease)):
             self._record.violated(
                 4, f"the lease of {host} has lapsed, and has {left_ms} ms left by its clock"
             )

@@ -45,6 +45,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.node.chaos_hooks import token_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.state import LEASES_FROM
 from oncekeeper.worker.messages import Work
 
 DIGEST_EVERY = 64
@@ -264,6 +265,8 @@ class Judge(RunRecord):
                 self.violated(3, life.wrong[-1], decision.id)
         self.history.sessions += sessions_of(effects)
         for event in effects.events:
+            if isinstance(event, c.ReachChanged):
+                self._reach_changed(event)
             if isinstance(event, c.SessionOpened | c.SessionClosed):
                 why = f" {event.why}" if isinstance(event, c.SessionClosed) else ""
                 self.reached.add(type(event).__name__ + why)
@@ -294,8 +297,20 @@ class Judge(RunRecord):
         ):
             self.retry_due_ms[settled.id] = now_ms + delay_ms
 
-    def _lapsed(self, event: c.SessionClosed) -> None:
-        """Checks that the node has stopped its work, by its own clock, before its session lapses."""
+    def _reach_changed(self, event: c.ReachChanged) -> None:
+        kind, what = (
+            "worker" if event.session > LEASES_FROM else "node",
+            "absent" if event.is_absent else "back",
+        )
+        self.reached.add(f"a {kind} is {what}")
+        self.note("ledger", what.upper(), None, f"{event.node} session {event.session}")
+        if event.is_absent and kind == "node":
+            self._lapsed(event)
+        elif event.is_absent:
+            self.expected_workers.ended(event.session, has_lapsed=True)
+
+    def _lapsed(self, event: c.SessionClosed | c.ReachChanged) -> None:
+        """Checks that the node has stopped starting tasks, by its own clock, before its session lapses."""
         left_ms = self._lease_left_ms(event.node, event.session)
         if left_ms > 0:
             text = f"session {event.session} of {event.node} lapsed, and its lease has {left_ms} ms left"

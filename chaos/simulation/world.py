@@ -47,6 +47,8 @@ EPOCH_MS = 1_700_000_000_000
 SESSIONS = ((1700, 800, 350), (1300, 300, 300))
 """Session timeout, fence margin and heartbeat in ms. Each run uses one of these triples. With the short one,
 sessions lapse early enough for the run to continue afterwards."""
+GRACES_MS = ((300, 5000), (1200, 3000), (200, 900))
+"""The settings grace_ms and grace_ms_max. Each run uses one of these pairs."""
 LATE_MS = (500, 1500, 30_000)
 """How late a firing may be without counting as missed. Each run uses one of these values."""
 
@@ -192,6 +194,7 @@ class World:
         self.crashy = self.random.choice((0.0, 0.01, 0.05))
         """How often a handler kills its worker."""
         self.session_ms, self.margin_ms, self.heartbeat_ms = self.random.choice(SESSIONS)
+        self.grace_ms, self.grace_ms_max = GRACES_MS[seed // 2 % 3]
 
         self.raft_timings = Timings()
         if options.economy or seed % 5 in (1, 3):
@@ -281,6 +284,11 @@ class World:
             return 0
         keeper = process.node.session
         return keeper.lease.left_ms(self.clocks[node].lease_ms()) if keeper.session == session else 0
+
+    def promised_grace_ms(self, work: Work) -> int:
+        if self.upgrades and not work.grace_ms:
+            return 0  # it was claimed under the rules of the old release
+        return self.grace_ms_max if work.handler == "wire" else self.grace_ms
 
     # --- events, which faults wait for --------------------------------------------------------------------------
 

@@ -1,11 +1,10 @@
 """A remote worker: keeps a connection to some node and a lease, and gives the work that comes to its pools.
 
-The pools, their reapers and their journals are those of a node (node/pools/). So the reapers kill all work when
-the lease ends, also if this process is paused. The lease counts from when the worker *sent* its last confirmed
-ping, as a node's does (node/session/session.py).
+The pools, their reapers and their journals are those of a node (node/pools/). So no task starts after the
+lease has ended, and none runs after its grace, also if this process is paused (docs/internals/pauses.md). The lease
+counts from when the worker *sent* its last confirmed ping, as a node's does (node/session/session.py).
 
-Tasks run on while there is no connection. After a lost lease the worker says what became of its tasks, and goes on
-under a new one.
+If the ledger has closed the lease, the worker says what became of its tasks, and goes on under a new one.
 """
 
 from __future__ import annotations
@@ -43,6 +42,7 @@ PAUSE_S, PAUSE_S_MAX = 0.05, 2.0
 SETTLE_S_MAX: Final = 5.0
 """How long a worker that stops waits until the nodes have settled its last tasks. Then it testifies instead."""
 LEAVE_S_MAX: Final = 10.0
+LEASE_OVER: Final = "the remote worker's lease ran out"
 LOOK_S: Final = 0.02
 OUTBOX_S: Final = 5.0
 UNCOLLECTED_MS: Final = 30_000
@@ -258,6 +258,7 @@ class Agent:
             self._former,
             settings.replaces_app,
             self.pools.source,
+            resumes=True,
         )
         channel.send(r.Greeting(r.PROTOCOL, settings.release, packed(hello)))
         return now_ms
@@ -269,7 +270,7 @@ class Agent:
         )
         self.lease, self.name, self._lease_ms = welcome.lease, welcome.name, welcome.lease_ms
         self._channel, self._former, self._trouble = channel, None, ""
-        self._confirmed(sent_ms)
+        self._confirmed(sent_ms, welcome.index)
         self._tell_rooms()
         if self._is_leaving:
             self._say_goodbye()
@@ -289,9 +290,11 @@ class Agent:
                 if lease == self.lease and not self._is_leaving:
                     self._obey(node, body)
             case r.LeaseRenewed():
-                self._confirmed(message.clock_ms)
-                self._held.forget_settled(message.index, message.open)
-                self._open_claims = len(message.open)
+                self._confirmed(message.clock_ms, message.index)
+                self._held.forget_settled(message.index, message.open + message.doubted)
+                if outcomes := self._held.testimony(message.doubted):
+                    self._send(r.Uncollected(outcomes))
+                self._open_claims = len(message.open) + len(message.doubted)
                 self._tell_uncollected(message)
                 self.pools.forget_doubts(set)  # nobody will read the journals: we have their reports
                 for task_id in message.stopped:
@@ -303,11 +306,14 @@ class Agent:
 
     # --- the lease ----------------------------------------------------------------------------------------------
 
-    def _confirmed(self, sent_ms: int) -> None:
+    def _confirmed(self, sent_ms: int, index: int) -> None:
         self._confirmed_ms = max(self._confirmed_ms, sent_ms)
         deadline_ms = sent_ms + self._lease_ms
         if deadline_ms <= max(self._deadline_ms, self._clock_ms()):
             return
+        if self._deadline_ms <= self._clock_ms():  # claims from before this gap may have become suspects
+            self._held.refuse_up_to(index)
+            self.pools.return_waiting(LEASE_OVER)
         if self._fence_timer is not None:
             self._fence_timer.cancel()
         self._deadline_ms = deadline_ms
@@ -319,11 +325,11 @@ class Agent:
         if (left_ms := self._deadline_ms - self._clock_ms()) > 0:
             self._fence_timer = asyncio.get_running_loop().call_later(left_ms / 1000, self._look_at_lease)
             return
-        _log.error("no node has renewed the lease in time: stopping work before the lease can lapse")
+        _log.warning("no node has renewed the lease in time: running tasks go on, and no others start")
         self._fence()
 
     def _fence(self) -> None:
-        self.pools.kill_all("the remote worker's lease ran out")
+        self.pools.return_waiting(LEASE_OVER)
         self._deadline_ms = 0
         if self._fence_timer is not None:
             self._fence_timer.cancel()
@@ -333,6 +339,7 @@ class Agent:
         """Ends all work of a lease that is gone, and keeps its outcomes for the next Enlistment."""
         if not self._is_leaving:
             _log.warning("the lease has lapsed: this worker begins anew")
+        self.pools.kill_all(LEASE_OVER)
         self._fence()
         while not self._held.is_idle:  # the pools report when the processes and their programs are gone
             await asyncio.sleep(LOOK_S)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import cache
 from itertools import count
 from typing import NamedTuple
 
@@ -69,6 +70,9 @@ class HeldWorks:
         """False if this worker may have said of these tasks that it has never got them."""
         return work.mode is not Mode.RUN or work.fence > self._refused_up_to
 
+    def refuse_up_to(self, fence: int) -> None:
+        self._refused_up_to = max(self._refused_up_to, fence)
+
     def take(self, node: str, run: RunWork, now_ms: int = 0) -> Work:
         """Returns the Work for the pools. It has a number of our own, because those of two nodes may be equal."""
         work, is_run = run.work, run.work.mode is Mode.RUN
@@ -130,7 +134,7 @@ class HeldWorks:
         told = (each for held in helds for report in held.ends for each in _one_by_one(held, report))
         reports = [report for to, report in told if to == follower]
         if unknown:
-            self._refused_up_to = max(self._refused_up_to, ask.fence)
+            self.refuse_up_to(ask.fence)
             reports.append(Report(ask.number, tuple(unknown), 0, 0, 0, 0))
         return reports
 
@@ -153,22 +157,36 @@ class HeldWorks:
 
     def uncollected(self, still_open: Iterable[tuple[int, Ids]]) -> tuple[Outcomes, ...]:
         """Returns the claimed tasks that do not run here, and did not at the last call either."""
-        before, self._idle = self._idle, {}
-        found: dict[tuple[int, Fact], list[TaskId]] = {}
-        for fence, ids in still_open:
-            facts: dict[TaskId, Fact | None] = {}  # None: it has not ended
-            for held in self._claims.get(fence, ()):
-                facts |= dict.fromkeys(held.ids)
-                for part in (part for report in held.ends for part in report.parts):
-                    facts |= dict.fromkeys(held.ids.part(part.at, part.count), _fact_of(part))
+        before, self._idle = self._idle, self._facts(still_open)
+        return self._told({claim: fact for claim, fact in self._idle.items() if before.get(claim) is fact})
+
+    def testimony(self, doubted: Iterable[tuple[int, Ids]]) -> tuple[Outcomes, ...]:
+        """Returns how those of the tasks have ended that do not run here."""
+        return self._told(self._facts(doubted))
+
+    def _facts(self, claims: Iterable[tuple[int, Ids]]) -> dict[tuple[int, TaskId], Fact]:
+        found, known = {}, cache(self._known)
+        for fence, ids in claims:
             for task_id in ids:
-                if (fact := facts.get(task_id, Fact.NEVER_STARTED)) is None:
-                    continue
-                self._idle[fence, task_id] = fact
-                if before.get((fence, task_id)) is fact:
-                    found.setdefault((fence, fact), []).append(task_id)
-                    if task_id not in facts:
-                        self._refused_up_to = max(self._refused_up_to, fence)
+                if (fact := known(fence).get(task_id, Fact.NEVER_STARTED)) is not None:
+                    found[fence, task_id] = fact
+        return found
+
+    def _known(self, fence: int) -> dict[TaskId, Fact | None]:
+        """Returns how each task of a claim has ended; None: it has not."""
+        facts: dict[TaskId, Fact | None] = {}
+        for held in self._claims.get(fence, ()):
+            facts |= dict.fromkeys(held.ids)
+            for part in (part for report in held.ends for part in report.parts):
+                facts |= dict.fromkeys(held.ids.part(part.at, part.count), _fact_of(part))
+        return facts
+
+    def _told(self, facts: dict[tuple[int, TaskId], Fact]) -> tuple[Outcomes, ...]:
+        found: dict[tuple[int, Fact], list[TaskId]] = {}
+        for (fence, task_id), fact in facts.items():
+            found.setdefault((fence, fact), []).append(task_id)
+            if fact is Fact.NEVER_STARTED:
+                self.refuse_up_to(fence)
         return tuple(Outcomes(fence, ids_of(some), fact) for (fence, fact), some in found.items())
 
     def outcomes(self) -> tuple[Outcomes, ...]:

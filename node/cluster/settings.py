@@ -86,10 +86,12 @@ class NodeConfig:
     bloom_seed: int = setting(0, "random seed of the Bloom filter", 0, 2**32 - 1, shared=True)
     consumes: bool = setting(True, "whether this node takes tasks from the log")
     queues: str = setting("", "queues whose tasks this node takes, with commas between them; empty: all")
-    session_timeout_ms: int = setting(4000, "ledger time without a heartbeat until a session lapses", 200, 590_000)
+    session_timeout_ms: int = setting(4000, "time without a heartbeat until a node's partitions move", 200, 590_000)
     heartbeat_ms: int = setting(1000, "time between heartbeats of the session", 20, 200_000)
-    fence_margin_ms: int = setting(1000, "how long before its session can lapse a node stops its work", 10, 600_000)
-    worker_lease_ms: int = setting(15_000, "time without a renewal until a remote worker is lost", 1000, 590_000)
+    fence_margin_ms: int = setting(1000, "how much sooner than the ledger a node acts on a timeout", 10, 600_000)
+    worker_lease_ms: int = setting(15_000, "time without a renewal until a remote worker is absent", 1000, 590_000)
+    grace_ms: int = setting(45_000, "how long tasks run on when their node or worker is absent", 0, DAY_MS)
+    grace_ms_max: int = setting(3_600_000, "the longest such time, for tasks with on_doubt=hold", 0, 7 * DAY_MS)
     cpu_workers: int = setting(-1, "processes for CPU handlers; -1: this node's share of the cores", -1, 1024)
     isolated_workers: int = setting(8, "maximum of processes for handlers with isolate=True", 1, 512)
     io_workers: int = setting(1, "processes for I/O handlers", 0, 1024)
@@ -173,6 +175,10 @@ def check_together(config: NodeConfig) -> None:
             f"fence_margin_ms={config.fence_margin_ms} must be below "
             f"session_timeout_ms={config.session_timeout_ms}: work must stop before its session can lapse",
             "fence_margin_ms",
+        )
+    if config.grace_ms > config.grace_ms_max:
+        raise ConfigError(
+            f"grace_ms={config.grace_ms} must be at most grace_ms_max={config.grace_ms_max}", "grace_ms"
         )
     room_ms = config.session_timeout_ms - config.fence_margin_ms
     if config.heartbeat_ms * 2 > room_ms:

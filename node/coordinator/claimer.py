@@ -13,6 +13,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.admissions import Admitting
 from oncekeeper.node.coordinator.dead_letters import under_own_ids
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
+from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.pasts import by_past
@@ -25,7 +26,7 @@ from oncekeeper.raft.ledger.limits import Scopes
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
-_Claims = dict[tuple[int, Scopes, bool, int, int | None], Claiming]
+_Claims = dict[tuple[int, Scopes, bool, int, int | None, int], Claiming]
 
 
 class Claimer:
@@ -127,7 +128,15 @@ class Claimer:
                 ids = gather_ids(claiming.pieces)
                 limited = claiming.scopes, revision, claiming.start_within_ms, claiming.lane, *claiming.turn
                 commands.append(
-                    Claim(self._state.session, ids, 0, *limited, claiming.lease, claiming.needs_place)
+                    Claim(
+                        self._state.session,
+                        ids,
+                        0,
+                        *limited,
+                        claiming.lease,
+                        claiming.needs_place,
+                        claiming.grace_ms,
+                    )
                 )
                 ticket.claims.append(claiming)
             # After the claims, or a debounced task that is due could be replaced again and again.
@@ -198,6 +207,7 @@ class Claimer:
         lease = piece.seat.lease if piece.seat is not None else 0
         rule = self._lanes.rule_of(piece)
         window_ms = None if rule is None else rule.window_ms
+        grace_ms = grace_ms_of(self._state, piece, scopes, rule)
         free, others = self._claimed_ids.take(piece)
         for part in others:
             self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -205,13 +215,13 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            alike = lane, scopes, is_keyed(part), lease, window_ms
+            alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms
             claiming = claims.get(alike)
             if claiming is None:
                 turn = self._gate.shared_turn(part.turn) if scopes and part.turn else (0, 0)
                 within_ms = self._gate.start_within_ms(scopes, window_ms or 0)
                 claiming = claims[alike] = Claiming(
-                    scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None
+                    scopes, self._state.now_ms, within_ms, lane, turn, lease, rule is not None, grace_ms
                 )
             claiming.pieces.append(part)
 
@@ -282,7 +292,7 @@ class Claimer:
         for piece, span in share_out(claiming.pieces, answer.spans):
             if span.outcome is Outcome.GRANTED:
                 for part, past in by_past(self._ledger, piece):
-                    self._dispatcher.granted(part, span, past, session, claiming.start_by_ms, asked_ms)
+                    self._dispatcher.granted(part, span, past, session, claiming, asked_ms)
                 continue
             self._closed(piece)
             if span.outcome is Outcome.LIMITED:

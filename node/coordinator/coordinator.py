@@ -17,7 +17,7 @@ events. This class only passes each event on to one of four duties, which share 
 
 Rules that hold:
 
-- a task is dispatched only under a fence that the ledger granted to the session that is open now;
+- a task is dispatched only under a fence that the ledger granted during the node's present lease;
 - this node claims an id at most once at a time (``ClaimedIds`` in node/coordinator/in_flight.py);
 - a position moves over a task only when the ledger has the task executed, dead or cancelled, or when the task was
   durably parked, or durably stored until it is due. Settle first, then commit: the reverse order loses the task in
@@ -96,7 +96,7 @@ class Coordinator:
             case m.MoreToRead() | m.Tick():
                 pass
             case m.SessionBegan(session):
-                state.session = session
+                state.session, state.leased_at = session, state.ledger.applied_index
                 intake.session_opened()
             case m.SessionLost():
                 state.session = 0

@@ -14,6 +14,7 @@ from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
 from oncekeeper.node.coordinator.delays import is_far_retry
 from oncekeeper.node.coordinator.dependents import failed_before
 from oncekeeper.node.coordinator.fleet import SLOT
+from oncekeeper.node.coordinator.in_flight import Claiming
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.learned_classes import SHORT
 from oncekeeper.node.coordinator.pasts import by_past, divided, past_of
@@ -52,13 +53,13 @@ class Dispatcher:
         self.settled_tasks = 0
 
     def granted(
-        self, piece: TaskSlice, span: Span, past: Past, session: int, start_by_ms: int, asked_ms: int
+        self, piece: TaskSlice, span: Span, past: Past, session: int, claiming: Claiming, asked_ms: int
     ) -> None:
         """``asked_ms``: when this node asked for the claim, by the wall clock."""
         info = self._lanes.info(piece)
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
-        if session != self._state.session or self._state.draining:
+        if not self._may_start(session, span.fence):
             # Tell the ledger that it never started. Then the next node can claim it at once, without evidence.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
@@ -83,17 +84,14 @@ class Dispatcher:
             closing.error = FORGOTTEN
             self._closings.append(closing.doubted(Lost.UNKNOWN))  # evidence decides, as for every suspect
         else:
-            self._dispatch(piece, span, info, holder, start_by_ms, asked_ms)
+            closing.start_by_ms, closing.grace_ms = claiming.start_by_ms, claiming.grace_ms
+            self._dispatch(closing, info, asked_ms)
 
-    def _dispatch(
-        self,
-        piece: TaskSlice,
-        span: Span,
-        info: HandlerInfo,
-        holder: int,
-        start_by_ms: int,
-        asked_ms: int = 0,
-    ) -> None:
+    def _may_start(self, session: int, fence: int) -> bool:
+        return session == self._state.session and fence > self._state.leased_at and not self._state.draining
+
+    def _dispatch(self, claim: Closing, info: HandlerInfo, asked_ms: int = 0) -> None:
+        piece, holder = claim.piece, claim.session
         s, lane = self._settings, self._lanes.of(piece)
         chunk = lane.chunk(info.name, s.work_ms, s.work_tasks_max, self._state.now_ms)
         runs_apart = info.kind != "pulled" and past_of(self._ledger, piece).runs_apart
@@ -106,9 +104,10 @@ class Dispatcher:
         elif info.kind == "pulled":
             chunk = s.work_tasks_max  # programs fetch any number of them, also single ones
         work = msgspec.structs.replace(
-            make_work(0, Mode.RUN, piece, span.fence, span.detail, info),
+            make_work(0, Mode.RUN, piece, claim.fence, claim.attempt, info),
             is_long=lane.length(info.name) != SHORT,
-            start_by_ms=start_by_ms,
+            start_by_ms=claim.start_by_ms,
+            grace_ms=claim.grace_ms,
             claimed_ms=asked_ms,
             weight=self._gate.weight(piece.batch.queue),
             failed=failed_before(self._ledger, piece.batch),
@@ -193,19 +192,12 @@ class Dispatcher:
         self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
         is_too_late = 0 < closing.start_by_ms <= self._state.now_ms
         # A claim of a remote worker is never ours: its tasks are sent only once under one fence.
-        is_ours = closing.session == self._state.session and not self._state.draining
-        is_ours = is_ours and self._partitions.is_ours(closing.piece)
+        is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
         # A pulled task comes back because no program asks for it.
         has_worker = info is not None and info.kind != "pulled"
         if info and has_worker and is_ours and not is_too_late and not self._stops.holds(closing.piece):
             # The claim is still valid, so another worker gets the tasks under the same fence.
-            self._dispatch(
-                closing.piece,
-                Span(closing.piece.count, Outcome.GRANTED, closing.fence, closing.attempt),
-                info,
-                closing.session,
-                closing.start_by_ms,
-            )
+            self._dispatch(closing, info)
         else:
             closing.number = 0  # released above
             self._closings.append(closing.ended(Result.RELEASED))

@@ -68,6 +68,7 @@ class Claiming(msgspec.Struct):
     """The turn of the first piece in the ledger's line for these limits."""
     lease: int = 0
     needs_place: bool = False
+    grace_ms: int = 0
     is_at_once: bool = False
     """Whether the same proposal asks for the places of the tasks."""
     pieces: list[TaskSlice] = msgspec.field(default_factory=list)

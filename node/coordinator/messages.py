@@ -66,6 +66,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     held_look_ms: int = 100  # how often to look again at tasks that another node has claimed
     testimony_wait_ms: int = 1_500  # how long a suspect waits for the testimony of its former holder
     check_wait_ms: int = 300_000  # how long a check that cannot tell is asked again, before a person is asked
+    grace_ms: int = 0  # these three: see node/coordinator/graces.py
+    grace_ms_max: int = 0
+    began_alone: bool = False  # whether the cluster had no other node when this one started
     delays: bool = False  # whether the log keeps delayed tasks; else they wait in memory
     lost_attempts_max: int = 20  # attempts lost with worker or node, beyond the handler's retries
     served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
@@ -81,13 +84,13 @@ LedgerReads = reads.LedgerReads
 
 
 class SessionBegan(msgspec.Struct, frozen=True):
-    """The ledger opened a session for this node; claims may be made in its name."""
+    """The node has a lease, for the first time or after a gap. Claims may be made in the name of this session."""
 
     session: int
 
 
 class SessionLost(msgspec.Struct, frozen=True):
-    """The node stopped its work, or the ledger closed its session.
+    """The node's lease has ended, or the ledger closed its session.
     Nothing is claimed until the next SessionBegan."""
 
 

@@ -37,6 +37,7 @@ class Closing:
     number: int = 0  # the Work in which the tasks were handed over; 0: none, or released already
     number_at: int = 0
     start_by_ms: int = 0  # until when it must have started; 0: at any time
+    grace_ms: int = 0
     result: Result = Result.DONE
     delay_ms: int = 0  # how long a task that is tried again waits; before ended(): what the handler asked for
     culprit: Culprit = Culprit.ITSELF

@@ -38,6 +38,8 @@ class CoordinatorState:
         self.wall_ms = 0
         self.session = 0
         """The session that is open; 0: none."""
+        self.leased_at = 0
+        """The ledger's last entry when the present lease began. Older claims may have become suspects."""
         self.draining = False
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused, or that no live node serves."""

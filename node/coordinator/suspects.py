@@ -5,8 +5,8 @@ have run. Evidence decides. It is gathered in this order:
 
 1. *Testimony*: the lost node starts again, reads its work journals and tells the ledger "never started" or
    "finished", which closes the suspect in the ledger, or "started". We wait ``testimony_wait_ms`` for that, or less
-   if the node has testified. The task is surely not running any more: its node stopped its workers before its
-   session could lapse, or the node's next incarnation holds the locks of the workers' journals.
+   if the node has testified. The task is surely not running any more: it was killed before the grace of its
+   claim was over, or the node's next incarnation holds the locks of the workers' journals.
    Only a program that has pulled the task runs on without its node. So such a task waits until the program's time
    to run it is over.
 2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.

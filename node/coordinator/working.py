@@ -145,6 +145,7 @@ class Working:
                     number=report.number,
                     number_at=part.at,
                     start_by_ms=running.work.start_by_ms,
+                    grace_ms=running.work.grace_ms,
                     delay_ms=part.again_ms,
                     culprit=part.culprit,
                 ),

@@ -9,6 +9,7 @@ import msgspec
 from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.cluster.addresses import Address
 from oncekeeper.node.http.requests import Text
+from oncekeeper.node.operations.absent_holders import LostAnswer, declare_lost
 from oncekeeper.node.operations.change_members import add_member, change_vote, remove_member
 from oncekeeper.raft.members import LEAVE, Member, Members
 
@@ -100,6 +101,19 @@ async def post_vote(node: NodeApi, body: ChangedVote) -> MembersAnswer:
     The node goes on with its work. It gets a vote when it has copied the ledger.
     """
     return _shown(await change_vote(node, body.node, votes=body.votes))
+
+
+class LostBody(msgspec.Struct, forbid_unknown_fields=True):
+    name: Text
+    """As in `absent` of `GET /v1/status`."""
+
+
+async def post_lost(node: NodeApi, body: LostBody) -> LostAnswer:
+    """Say that a node or remote worker that is out of reach is dead
+
+    Its tasks are in doubt at once, instead of after their grace. If it still runs them, they may take effect twice.
+    """
+    return await declare_lost(node, body.name)
 
 
 class LeavingMember(msgspec.Struct, forbid_unknown_fields=True):

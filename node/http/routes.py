@@ -51,6 +51,7 @@ ROUTES: tuple[Route, ...] = (
     Route("DELETE", "/v1/access/{name}", "delete_access", access.delete_access, "", TASK),
     Route("GET", "/v1/node", "node", status.get_node, "view"),
     Route("GET", "/v1/nodes", "nodes", status.get_nodes, "view"),
+    Route("POST", "/v1/nodes/lost", "lost", members.post_lost, "operate", (409, *CHANGE)),
     Route("GET", "/v1/workers", "workers", status.get_workers, "view"),
     Route("GET", "/v1/members", "members", members.get_members, "view"),
     Route("POST", "/v1/members", "add_member", members.post_member, "", TASK),

@@ -1,16 +1,16 @@
-"""Ends the session of a node that has fallen silent, as soon as the node has surely stopped its work.
+"""Tells the ledger that a node has fallen silent, as soon as the node has surely stopped starting tasks.
 
 Only the Raft leader does this, but each node notes when it applied the last heartbeat of each session. So a new
 leader need not begin to count when it is elected, and a leader's death costs no more time than any other.
 
 Why no session ends too early: The silent node sent its heartbeat before we applied it. Unless a later heartbeat is
-confirmed, that node stops its work at the time of sending, plus its timeout, minus ``fence_margin_ms``
+confirmed, that node stops starting at the time of sending, plus its timeout, minus ``fence_margin_ms``
 (node/session/session.py). So when the timeout has passed here, it has stopped, by its own clock, too. The margin
 covers the difference between the clocks.
 
 A later heartbeat may be in the journal, and not applied here yet. So our command names the heartbeat that we know,
 and the ledger ignores the command if it has taken a later one (raft/ledger/sessions.py). If the later one comes
-behind our command, it is answered ``Gone``, and renews nothing.
+behind our command, it resumes the session, or is answered ``Gone`` (raft/ledger/absences.py).
 
 If our event loop stood still for a while, heartbeats may wait unread. So a session must be overdue at two looks,
 and the loop reads between them.

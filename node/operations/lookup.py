@@ -285,8 +285,8 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         value=value_of(node.ledger, batch, info, state == "waiting" and before is None, wall_ms()),
         progress=progress,
         lacks_worker=node.lacks_worker(batch.queue, handler) if batch is not None else "",
-        is_out_of_reach=standing.session in node.ledger.leases
-        and standing.session not in node.reached_workers(),
+        is_out_of_reach=standing.session in node.ledger.absent
+        or (standing.session in node.ledger.leases and standing.session not in node.reached_workers()),
     )
 
 

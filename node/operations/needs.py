@@ -16,6 +16,8 @@ NAMES_MAX = 4
 CAUSE_HOURS = 7 * 24
 """How many hours back the nodes are asked for causes. Older dead letters are only counted."""
 LATE_MS = 600_000
+ABSENT_MS = 65_000
+"""With the default settings, only tasks that would then need a person still wait for a holder after this time."""
 
 
 class NodeSummary(msgspec.Struct, frozen=True):
@@ -36,6 +38,16 @@ class HeldSchedule(msgspec.Struct, frozen=True):
     for_ms: int
 
 
+class AbsentHolder(msgspec.Struct, frozen=True):
+    """A node or remote worker that has been silent for ``for_ms``. Its tasks may run for up to ``left_ms`` more."""
+
+    name: str
+    tasks: int
+    task: str  # one of them
+    for_ms: int
+    left_ms: int
+
+
 class Status(msgspec.Struct, frozen=True):
     """What the console reads of ``GET /v1/status``."""
 
@@ -50,6 +62,7 @@ class Status(msgspec.Struct, frozen=True):
     stuck: tuple[Stall, ...] = ()
     faults: dict[str, str] = {}
     held_schedules: tuple[HeldSchedule, ...] = ()
+    absent: tuple[AbsentHolder, ...] = ()
 
 
 class SuspectSummary(msgspec.Struct, frozen=True):
@@ -182,6 +195,7 @@ def needs(
             status.held,
             max((suspect.since_ms_ago for suspect in held), default=None),
         )
+    yield from _of_absent(status)
     yield from _of_stuck(status)
     yield from _of_dead(status, causes)
     explained = {*status.unserved_queues, *(name for stall in status.stuck for name in stall.queues)}
@@ -214,6 +228,18 @@ def needs(
             yield Need(
                 "queue", f"Queue {queue.queue} is paused", by, 1, queue.since_ms_ago, search=queue.queue
             )
+
+
+def _of_absent(status: Status) -> Iterator[Need]:
+    for holder in status.absent:
+        if holder.for_ms > ABSENT_MS:
+            detail = (
+                f"It has {counted(holder.tasks, 'task')}, which will be in doubt within "
+                f"{counted(holder.left_ms // 60_000 + 1, 'minute')} unless it comes back. If you know that its "
+                f"processes are dead: oncekeeper node lost {holder.name}"
+            )
+            title = f"{holder.name} is out of reach, and its tasks may still run"
+            yield Need("stuck", title, detail, holder.tasks, holder.for_ms, holder.task)
 
 
 def _of_schedules(status: Status) -> Iterator[Need]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.operations.cancel_and_retry import propose_one, spans_of
+from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one, spans_of
 from oncekeeper.node.operations.lookup import messages_of
 from oncekeeper.node.operations.rule import rule
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd
-from oncekeeper.raft.ledger.commands import Extend, Outcome, Verdict
+from oncekeeper.raft.ledger.commands import Extend, Outcome, Result, Settle, Settlement, Verdict
 
 _VERDICTS = {"done": Verdict.EXECUTED, "failed": Verdict.NOT_EXECUTED, "refused": Verdict.NOT_EXECUTED}
 
@@ -29,10 +29,26 @@ async def take_answers(node: NodeApi, answers: list[PulledEnd]) -> list[tuple[Ta
             rulings.setdefault((each.ended, is_of_run and each.ended == "failed"), {})[each.task] = each.fence
     for (ended, failed), fences in sorted(rulings.items()):
         reason = f"the program that fetched it says: {ended}"
+        await _end_graces(node, fences)
         outcomes |= await rule(
             node, fences, _VERDICTS[ended], "answer", reason, gave_up=ended == "refused", failed=failed
         )
     return [(each.task, outcomes.get(each.task, "too late")) for each in late]
+
+
+async def _end_graces(node: NodeApi, fences: dict[TaskId, int]) -> None:
+    """Puts those of the tasks in doubt that an absent node has given out. They have ended, so a ruling follows."""
+    held: dict[int, list[Settlement]] = {}
+    for task_id, fence in fences.items():
+        if (now := node.ledger.describe(task_id)).state == "claimed" and now.session in node.ledger.absent:
+            held.setdefault(now.session, []).append(Settlement(fence, ids_of([task_id]), Result.DOUBT))
+    if held:
+        await propose_all(
+            node,
+            tuple(Settle(session, tuple(some)) for session, some in held.items()),
+            "the answer",
+            PROPOSE_MS,
+        )
 
 
 async def _handlers_of(node: NodeApi, tasks: list[TaskId]) -> dict[TaskId, str]:

@@ -27,7 +27,7 @@ async def is_running(node: NodeApi, celery_id: str) -> bool:
     """Raises Unavailable or LogUnusable if it cannot tell."""
     await node.barrier(BARRIER_MS)
     ledger = node.ledger
-    holders = (*ledger.sessions, *ledger.leases)
+    holders = (*ledger.sessions, *ledger.leases, *ledger.absent)
     claimed = [task_id for each in holders for ids, _, _ in ledger.open_claims(each) for task_id in ids]
     for at in range(0, len(claimed), LOADED_AT_ONCE):
         if await node.with_log(partial(_is_among, celery_id, claimed[at : at + LOADED_AT_ONCE])):

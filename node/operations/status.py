@@ -40,10 +40,11 @@ from oncekeeper.node.api import (
     faults_of,
     fresh,
 )
+from oncekeeper.node.operations.absent_holders import absent_holders
 from oncekeeper.node.operations.backlog import OpenTasks, Positions, backlogs, estimate, positions_of, total
 from oncekeeper.node.operations.clocks import clock_notes
 from oncekeeper.node.operations.disks import status_with_disks
-from oncekeeper.node.operations.needs import HeldSchedule
+from oncekeeper.node.operations.needs import AbsentHolder, HeldSchedule
 from oncekeeper.node.operations.node_rows import NodeRow, node_row
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.operations.texts import State
@@ -117,6 +118,8 @@ class StatusAnswer(msgspec.Struct, kw_only=True):
     """Null if the cluster has never had any, and needs none."""
     held_schedules: list[HeldSchedule] = []
     """They leave out firings, because their last task has not ended."""
+    absent: list[AbsentHolder] = []
+    """Nodes and remote workers that are out of reach, and whose tasks may still run."""
 
 
 async def own_report(node: NodeApi) -> LocalStatus:
@@ -200,6 +203,7 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
         paused=whole.paused, dependent=whole.dependent, estimated=is_estimated, faults=faults_of(silent),
         merged=counts.merged + counts.spared,
         remote_workers=summary_of(worker_rows(node)) if has_remote_workers(node) else None,
+        absent=absent_holders(node.ledger),
         held_schedules=[
             HeldSchedule(name, id_text(each.task), each.in_a_row, node.ledger.now_ms - each.held_since_ms)
             for name, each in node.ledger.held_schedules().items()

@@ -44,7 +44,9 @@ _SUSPECTED_OF_WORKER = _SUSPECTED | {
     "replaced": "it had lost its lease, and took a new one",
     "left": "it stopped before the task was settled",
 }
-OUT_OF_REACH = "That worker is out of reach. If it is not back before its lease lapses, the task is in doubt."
+OUT_OF_REACH = (
+    "Its machine is out of reach, and it may still run. It is in doubt if the machine is not back in time."
+)
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )

@@ -1,5 +1,5 @@
 """Lists the remote workers. The ledger has their leases and claims, and every node reaches every worker, so no
-other node is asked. A worker leaves the list when its lease ends."""
+other node is asked. A worker leaves the list when its lease is closed."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ def has_remote_workers(node: NodeApi) -> bool:
 
 def worker_rows(node: NodeApi) -> list[WorkerRow]:
     ledger, reached, rows = node.ledger, node.reached_workers(), []
-    for number, lease in sorted(ledger.leases.items(), reverse=True):
-        way = reached.get(number)
+    for lease in sorted(ledger.all_leases(), key=lambda each: -each.session):
+        way = reached.get(number := lease.session)
         state: WorkerState = "out of reach" if way is None else "draining" if way.is_draining else "working"
         row = WorkerRow(
             lease.node, lease.host, lease.release, lease.source or lease.code[:4].hex(), lease.queues, state,

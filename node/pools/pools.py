@@ -77,6 +77,7 @@ GATHER_US_MAX = 10_000  # how long the reports of isolated tasks may wait for mo
 REFUSED_MAX = 100
 CHECK_MS = 300_000  # the time to run of a check whose handler has no limit
 LEASE_OVER = "the node's lease ran out"
+NODE_FAILED = "the node has failed"
 CHANGED = "the application was changed"
 
 
@@ -171,8 +172,8 @@ class WorkerPools:
         await asyncio.sleep(0)  # so that the reports of ``return_waiting`` are delivered
 
     def kill_all(self, why: str = LEASE_OVER) -> None:
-        """Kills all workers at once, usually because the lease has ended.
-        Their running tasks are reported when the processes are gone."""
+        """Kills all running tasks at once, usually because the ledger has closed their claims.
+        They are reported when the processes are gone."""
         # Kill first, and then clear the lease. With a cleared lease the reapers do not kill, so the workers would
         # run on if this process were paused between the two steps.
         self._supervisor.kill(why, "fenced")
@@ -181,8 +182,8 @@ class WorkerPools:
         self.pulled.lose_all(why)
 
     def set_lease(self, until_ns: int) -> None:
-        """Lets tasks start and run until ``until_ns`` (CLOCK_BOOTTIME). At that time the reapers kill their
-        workers, unless this is called again before. With 0, no task may start, but the reapers kill no worker."""
+        """Lets tasks start until ``until_ns`` (CLOCK_BOOTTIME), and run for their grace after that. With 0, no task
+        may start, but the reapers kill no worker."""
         self._lease_ns = until_ns
         self._supervisor.set_lease(until_ns)
         self._wake()
@@ -336,7 +337,7 @@ class WorkerPools:
         lanes = self._lanes.values()
         for lane in (self._starved, *lanes) if self._starved else lanes:
             if lane.needs_lease and not has_lease:
-                continue  # set_lease() wakes the dispatch again, or kill_all() returns the work
+                continue  # set_lease() wakes the dispatch again, or the node takes the work back
             if lane.kind == COMPUTING and not self._has_computing():
                 # Its processes have ended, and perhaps no new one can start. The I/O processes can run such work.
                 while lane:
@@ -436,7 +437,7 @@ class WorkerPools:
 
     def _note(self, slot: Slot, work: Work, info: HandlerInfo) -> Handed | None:
         """Writes a Work to the slot's journal. Returns None if there is no room."""
-        record = slot.journal.put(work.mode, work.fence, work.ids, len(work.bodies))
+        record = slot.journal.put(work.mode, work.fence, work.ids, len(work.bodies), grace_ms=work.grace_ms)
         if record is None:
             return None
         handed = Handed(work, info, record, slot.journal)

@@ -312,6 +312,12 @@ class PulledTasks:
         for task in list(self._out.values()):
             self._lose(task, why, Culprit.NODE)
 
+    def lose_closed(self, is_open: Callable[[int, TaskId], bool]) -> None:
+        """Gives up the tasks whose claims the ledger has closed while this node was absent."""
+        for task in list(self._out.values()):
+            if task.work.mode is Mode.RUN and not is_open(*task.key):
+                self._lose(task, "the node that gave it out was out of reach", Culprit.NODE)
+
     async def stop(self, grace_s: float, why: str) -> None:
         """Gives out no more tasks, and waits for answers up to ``grace_s``."""
         self._stopping = True

@@ -51,6 +51,7 @@ HOLDS_LOCK = "one of its tasks holds Python's interpreter lock"
 BLOCKS_LOOP = "one of its async tasks blocks the event loop"
 RECALL_NS = 50_000_000
 """Isolated tasks are recalled if they wait behind one that runs this long."""
+GRACE_OVER = "the cluster was out of reach for longer than one of its tasks may run on (grace_ms)"
 ISOLATED = "isolated"
 UNTOLD, TOLD, RELEASED = 0, 1, 2
 _RELEASE = bytes.maketrans(bytes((TOLD,)), bytes((RELEASED,)))
@@ -99,6 +100,8 @@ class Handed:
             return False
         self.told[at:end] = bytes((TOLD,)) * part.count
         self.untold -= part.count
+        if not self.untold:
+            self.journal.unbind(self.record)
         return True
 
     def hung(self) -> int:
@@ -158,6 +161,8 @@ class Slot:
         self.share = 0  # how many of ``threads`` its process may use now; 0: it was not told
         self.tasks = 0  # handed over and not reported
         self.coroutines = 0  # how many of these run on the event loop
+        self.woke_ns = 0  # the end of the last pause; older pulses say nothing about the tasks
+        self.paused_ns: dict[int, int] = {}  # by the start time of a running task: see ``excuse_pause``
         self.handed: dict[int, Handed] = {}  # by Work number: those with unreported tasks
 
     def _running(self) -> Iterator[tuple[int, int, Handed, int]]:
@@ -203,6 +208,20 @@ class Slot:
         )
         return Frozen(self.process.pid, self.held_up_by, self.journal.pulse[2], tasks, tuple(suspects))
 
+    def kill_at_deadline(self, now_ns: int) -> float:
+        """Does what the reaper does, which may be paused. Returns the seconds that are left; 0 after a kill."""
+        if self.process is None or not self.handed:
+            return math.inf
+        if not (left_ns := self.journal.time_left_ns(now_ns)):
+            self.process.kill(GRACE_OVER, "fenced")
+        return left_ns / 1e9
+
+    def excuse_pause(self, began_ns: int, pause_ns: int) -> None:
+        """Gives the running tasks that had started before a pause that much more time to run."""
+        starts = (started_ns for _, started_ns, _, _ in self._running() if started_ns <= began_ns)
+        self.woke_ns = began_ns + pause_ns
+        self.paused_ns = {each: self.paused_ns.get(each, 0) + pause_ns for each in starts}
+
     def look(self, now_ns: int) -> Look:
         """Finds the running tasks, and marks those that have exceeded their time-to-run."""
         found = Look()
@@ -210,12 +229,13 @@ class Slot:
         for cell, started_ns, handed, position in self._running():
             is_running = True
             is_stopped = bool(handed.stopped) and handed.is_stopped(position)
-            in_time = not handed.work.ttr_ms or now_ns - started_ns <= handed.work.ttr_ms * 1_000_000
+            ran_ns = now_ns - started_ns - self.paused_ns.get(started_ns, 0)
+            in_time = not handed.work.ttr_ms or ran_ns <= handed.work.ttr_ms * 1_000_000
             if in_time and not is_stopped:
                 found.in_time += 1
                 on_loop += handed.is_on_loop
                 if handed.work.ttr_ms:
-                    left_s = handed.work.ttr_ms / 1000 - (now_ns - started_ns) / 1e9
+                    left_s = handed.work.ttr_ms / 1000 - ran_ns / 1e9
                     found.next_s = min(found.next_s, left_s)
                 continue
             self.ailing = f"{handed.work.handler} outran {ttr_text(handed.work.ttr_ms)}"
@@ -230,7 +250,9 @@ class Slot:
         found.is_blocked = self.is_single and self.tasks > 1 and 0 < self.journal.cells[0] < now_ns - slow_ns
         found.is_silent = is_running and not self.is_single and self._is_silent(now_ns)
         beat_ns, _, turn_ns = self.journal.pulse
-        found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - turn_ns > SILENT_NS
+        found.is_stalled = (on_loop or found.cancelled) > 0 and beat_ns - max(
+            turn_ns, self.woke_ns
+        ) > SILENT_NS
         found.in_vain = found.in_time if found.is_silent else on_loop if found.is_stalled else 0
         self.held_up_by = HOLDS_LOCK if found.is_silent else BLOCKS_LOOP if found.is_stalled else ""
         self.was_held_up |= bool(self.held_up_by)
@@ -238,7 +260,7 @@ class Slot:
 
     def _is_silent(self, now_ns: int) -> bool:
         beat_ns, computed_ns, _ = self.journal.pulse
-        if not beat_ns or now_ns - beat_ns < SILENT_NS or self.process is None:
+        if not beat_ns or now_ns - max(beat_ns, self.woke_ns) < SILENT_NS or self.process is None:
             return False  # 0: a program that is not ours, which has no pulse
         if now_ns - beat_ns > MUTE_NS:
             return True

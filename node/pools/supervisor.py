@@ -36,7 +36,7 @@ from oncekeeper.node.pools.kept_doubts import KeptDoubts
 from oncekeeper.node.pools.memory_bound import MemoryBound
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.node.pools.pulled import PULLED
-from oncekeeper.node.pools.slot import ISOLATED, Handed, Slot, describe_end
+from oncekeeper.node.pools.slot import GRACE_OVER, ISOLATED, Handed, Slot, describe_end
 from oncekeeper.node.pools.watchdog import WorkerWatchdog
 from oncekeeper.worker.frames import Spec, Stop, Told, WorkerHello
 from oncekeeper.worker.messages import APART, COMPUTING, Ended, HandlerInfo, Report
@@ -235,18 +235,19 @@ class WorkerSupervisor:
             self._shrinking.cancel()
 
     def kill(self, why: str, killed_for: str = "") -> None:
-        """Sends SIGKILL to all workers that have ever got a task. Their tasks are reported later, when the loop
-        learns of their ends.
+        """Sends SIGKILL to all workers that have tasks. These are reported later, when the loop learns of the ends.
 
-        Unused workers stay. Starting a worker takes much processor time, which can cost a busy node its next lease.
-        If each lost lease also killed the starting workers, the node would never work again."""
+        The other workers stay, because a start takes much processor time, which can cost a busy node its lease."""
         for slot in self.all:
-            if slot.process is not None and not slot.journal.is_unused:
+            if slot.process is not None and slot.handed:
                 slot.process.kill(why, killed_for)
 
     def set_lease(self, until_ns: int) -> None:
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
         for slot in self.all:
-            slot.journal.set_lease(until_ns, may_start=not (slot.retiring or slot.is_recalling))
+            # A task that has passed its deadline may be in doubt by now, so a new lease must not save it.
+            if slot.kill_at_deadline(now_ns):
+                slot.journal.set_lease(until_ns, may_start=not (slot.retiring or slot.is_recalling))
         self._lease_ns = until_ns
 
     def end_recall(self, slot: Slot) -> None:
@@ -419,6 +420,8 @@ class WorkerSupervisor:
         if slot.timer is not None:
             slot.timer.cancel()
             slot.timer = None
+        if slot.journal.was_reaped and status == -signal.SIGKILL and not process.killed_why:
+            process.killed_why, process.killed_for = GRACE_OVER, "fenced"
         why = describe_end(status, process.killed_why)
         if not slot.greeted and not slot.is_spare:
             self._take_failure(slot, process.killed_why or why)
@@ -450,9 +453,7 @@ class WorkerSupervisor:
         """Whether the process has ended because the node stops, or has lost its lease."""
         if status != -signal.SIGKILL:
             return False  # it may have crashed just before the node wanted to kill it
-        if process.killed_for == "fenced" or (self._stopping and process.killed_why):
-            return True
-        return 0 < self._lease_ns <= time.clock_gettime_ns(BOOT_CLOCK)  # the reaper has killed it
+        return process.killed_for == "fenced" or (self._stopping and bool(process.killed_why))
 
     def _take_failure(self, slot: Slot, error: str) -> None:
         if self._changing is not None and slot is self._changing[0]:

@@ -20,6 +20,8 @@ from oncekeeper.worker.messages import Report
 
 SCAN_S_MIN, SCAN_S_MAX = 0.05, 1.0
 SCANS_PER_TTR = 20
+PAUSE_NS = 1_000_000_000
+"""If a look comes so much too late, the whole machine may have stood still. That time is not the tasks' fault."""
 
 
 @define(eq=False, slots=False)
@@ -34,6 +36,7 @@ class WorkerWatchdog:
 
     _scan: asyncio.TimerHandle | None = field(default=None, init=False)
     _is_slow: bool = field(default=False, init=False)  # whether the next look may be far off
+    _due_ns: int = field(default=0, init=False)  # of the next look
     _weighing: asyncio.TimerHandle | None = field(default=None, init=False)
 
     def stop(self) -> None:
@@ -53,8 +56,12 @@ class WorkerWatchdog:
         self._look_in(0)
 
     def _look_in(self, wait_s: float) -> None:
+        now_ns = time.clock_gettime_ns(BOOT_CLOCK)
         if self._scan is not None:
+            if now_ns - self._due_ns > PAUSE_NS:
+                return  # the look that is overdue must notice the pause
             self._scan.cancel()
+        self._due_ns = now_ns + int(wait_s * 1e9)
         self._is_slow = wait_s > SCAN_S_MIN
         self._scan = asyncio.get_running_loop().call_later(wait_s, self._look)
 
@@ -87,11 +94,14 @@ class WorkerWatchdog:
         """Looks for tasks that have exceeded their time-to-run, and ends processes that have retired."""
         self._scan = None
         now_ns = time.clock_gettime_ns(BOOT_CLOCK)
+        if (pause_ns := now_ns - self._due_ns) > PAUSE_NS:
+            for slot in self._slots():
+                slot.excuse_pause(self._due_ns, pause_ns)
         wait_s = SCAN_S_MAX
         for slot in self._slots():
             if slot.process is None or not (slot.handed or slot.retiring):
                 continue
-            wait_s = min(wait_s, self._look_at(slot, slot.process, now_ns))
+            wait_s = min(wait_s, slot.kill_at_deadline(now_ns), self._look_at(slot, slot.process, now_ns))
             if slot.retiring or (slot.kind == ISOLATED and slot.tasks > 1):
                 wait_s = SCAN_S_MIN
             for handed in slot.handed.values():

@@ -295,17 +295,17 @@ class Recovery:
             leaps -= len(some)
 
     async def _outwait_workers(self) -> None:
-        """Waits until remote workers have stopped their tasks. They outlive the nodes by one lease, and no node
-        renews a lease now. Otherwise a check could be asked, or a task run again, while a worker still runs it."""
+        """Waits until remote workers have stopped their tasks. They outlive the nodes by a lease and a grace, and
+        no node renews a lease now. Otherwise a check could be asked, or a task run again, while it still runs."""
         if self.ledger.codes or self.config.coordinate_only:
-            leases_ms = (lease.timeout_ms for lease in self.ledger.leases.values())
-            wait_s = max([self.config.worker_lease_ms, *leases_ms]) / 1000
+            leases_ms = (lease.timeout_ms for lease in self.ledger.all_leases())
+            wait_s = (max([self.config.worker_lease_ms, *leases_ms]) + self.config.grace_ms) / 1000
             _log.warning("the recovery waits %g s, until the leases of remote workers have ended", wait_s)
             await asyncio.sleep(wait_s)
 
     async def _close_sessions(self) -> None:
         # Leases, too. Their workers have forgotten tasks that this ledger still has as claimed.
-        for number in [*self.ledger.sessions, *self.ledger.leases]:
+        for number in [*self.ledger.sessions, *self.ledger.leases, *self.ledger.absent]:
             await self.proposer.propose((Leave(number),))
 
     # --- tasks that wait ----------------------------------------------------------------------------------------

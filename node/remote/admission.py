@@ -16,8 +16,9 @@ from oncekeeper.message.envelope import PRIORITY_MAX, check_options
 from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
 from oncekeeper.raft.ledger.commands import Enlist
-from oncekeeper.raft.ledger.leases import CODE_BYTES_MAX, QUEUES_MAX
+from oncekeeper.raft.ledger.leases import QUEUES_MAX
 from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raft.ledger.worker_codes import CODE_BYTES_MAX
 from oncekeeper.text.cutting import quoted
 from oncekeeper.worker.messages import HandlerInfo
 from oncekeeper.worker.remote_messages import OLDEST_PROTOCOL, PROTOCOL, Enlistment, Greeting
@@ -69,7 +70,7 @@ def enlisting(
     # As a node does, it adds one step of the ledger's clock (node/session/session.py).
     timeout_ms = lease_ms + LedgerSettings().advance_ms_max
     if hello.lease:
-        return Enlist(name_of(hello), hello.incarnation, timeout_ms, hello.lease)
+        return Enlist(name_of(hello), hello.incarnation, timeout_ms, hello.lease, resumes=hello.resumes)
     try:
         handlers = {info.name: info for info in decode_handlers(hello.handlers)}
     except UNDECODABLE as error:
@@ -89,7 +90,16 @@ def enlisting(
         raise Unwelcome(f"the {len(handlers)} handlers take more than {CODE_BYTES_MAX} bytes to describe")
     about = _host_of(hello), _UNSHOWN.sub("_", release), _UNSHOWN.sub("_", hello.source)
     return Enlist(
-        name_of(hello), hello.incarnation, timeout_ms, 0, tuple(sorted(queues)), code, encoded, scope, *about
+        name_of(hello),
+        hello.incarnation,
+        timeout_ms,
+        0,
+        tuple(sorted(queues)),
+        code,
+        encoded,
+        scope,
+        *about,
+        hello.resumes,
     )
 
 

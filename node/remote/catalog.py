@@ -37,9 +37,7 @@ class Catalog:
     def look(self) -> bool:
         """Follows the ledger. Returns whether the codes have changed."""
         codes = self._ledger.codes
-        counting = (
-            codes.keys() if self._keeps_unused else {lease.code for lease in self._ledger.leases.values()}
-        )
+        counting = codes.keys() if self._keeps_unused else {lease.code for lease in self._ledger.all_leases()}
         digests = sorted(counting, key=lambda digest: codes[digest].rank)
         if digests == list(self._codes):
             return False

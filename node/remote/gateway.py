@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from oncekeeper.dedup.claims import cut
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
 from oncekeeper.node.coordinator.messages import NodeLoad
@@ -174,7 +173,16 @@ class Gateway:
         lease = self._ledger.leases[worker.lease]
         lease_ms = lease.timeout_ms - self._ledger.settings.advance_ms_max
         work_ms = lease_ms - min(self._config.fence_margin_ms, lease_ms // 2)
-        worker.channel.send(r.Welcome(worker.lease, worker.name, self._config.node_id, lease.queues, work_ms))
+        worker.channel.send(
+            r.Welcome(
+                worker.lease,
+                worker.name,
+                self._config.node_id,
+                lease.queues,
+                work_ms,
+                self._ledger.applied_index,
+            )
+        )
         self._workers[worker.lease] = worker
         self._tell_all(self._attached(worker))
         return work_ms
@@ -214,18 +222,16 @@ class Gateway:
         for lease, clock_ms in pings.items():
             if (worker := self._workers.get(lease)) is None:
                 continue
+            if lease in ledger.absent:
+                worker.channel.abort()  # its next Enlistment resumes the lease
+                continue
             if lease not in ledger.leases:
                 worker.channel.send(r.Lapsed())
                 continue
             claims = tuple((fence, ids) for ids, fence, _ in ledger.open_claims(lease))
-            stopped = tuple(
-                task_id
-                for _, ids in claims
-                for part, _, by in cut(ids, ledger.stops(ids))
-                if by
-                for task_id in part
-            )
-            worker.channel.send(r.LeaseRenewed(clock_ms, ledger.applied_index, claims, stopped))
+            stopped = ledger.stopped_of(lease)
+            doubted = self.keeper.doubted(ledger.leases[lease])
+            worker.channel.send(r.LeaseRenewed(clock_ms, ledger.applied_index, claims, stopped, doubted))
             clocks_ms[lease] = worker.clock.at(self._clock_ms())
         if clocks_ms:
             self._tell_all(relay.Clocks(clocks_ms))

@@ -12,6 +12,7 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import cut
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.links import packed
@@ -32,6 +33,7 @@ from oncekeeper.raft.ledger.commands import (
     Testimony,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.state import WorkerLease
 from oncekeeper.raft.messages import ENTRY_BYTES_MAX
 from oncekeeper.worker.remote_messages import Outcomes, Statement
 
@@ -90,6 +92,11 @@ class LeaseKeeper:
         for batch in testimonies(suspects, {incarnation: Evidence(True, facts)}, self._ledger.version):
             await self.ask(Testify(name, incarnation + 1, batch))
 
+    def doubted(self, lease: WorkerLease) -> tuple[tuple[int, Ids], ...]:
+        """Returns the suspects of a live lease about which its worker has not testified, with their fences."""
+        runs = (run for run in self._ledger.suspects_of(lease.node) if run.suspect.session == lease.session)
+        return tuple((run.suspect.fence, run.ids) for run in runs if not run.suspect.testified)
+
     def close_claims(self, number: int, outcomes: tuple[Outcomes, ...]) -> None:
         """Closes claims of a live lease by its worker's word. If that fails, the worker says it again.
 
@@ -100,9 +107,10 @@ class LeaseKeeper:
         facts: dict[int, RunMap[Fact]] = {}
         for one in outcomes:
             facts.setdefault(one.fence, RunMap()).set(one.ids, _FACTS.get(one.fact, Fact.STARTED))
+        claims = [(fence, ids) for ids, fence, _ in self._ledger.open_claims(number)]
         said = [
             Testimony(fence, part, fact)
-            for ids, fence, _ in self._ledger.open_claims(number)
+            for fence, ids in (*claims, *self.doubted(lease))
             if fence in facts
             for part, _, fact in cut(ids, facts[fence].spans(ids))
             if fact is not None

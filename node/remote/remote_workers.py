@@ -87,6 +87,8 @@ class RemoteWorkers:
         self.sent = SentWorks()
         self.watch = WorkerWatch(ledger, self.sent, self.routes.send, clock_ms)
         self._session = 0
+        self.resumed_at = 0
+        """The ledger's last entry when this node last went on with its session after a gap in its lease."""
         self._load = m.NodeLoad()
         self._others: dict[str, m.NodeLoad] = {}
         self._turns = itertools.count()
@@ -109,7 +111,19 @@ class RemoteWorkers:
     def joined(self, session: int) -> None:
         if session != self._session:
             self._give_up_all()  # other nodes may follow these tasks by now
+        self.resumed_at = self._ledger.applied_index if session == self._session else 0
         self._session = session
+
+    def look_after_pauses(self) -> None:
+        for lease, sent in list(self.sent) if self.resumed_at or self._ledger.absent else ():
+            if lease in self._ledger.absent:
+                if not self._is_open(sent.work):
+                    self._give_up(lease, sent, 0)
+            elif sent.work.mode is Mode.RUN and sent.work.fence <= self.resumed_at:
+                self._ask(lease, sent.work)  # another node may have begun to follow it, or be about to
+
+    def _is_open(self, work: Work) -> bool:
+        return work.mode is Mode.RUN and self._ledger.holds(work.ids, work.fence)
 
     def look(self, leases: Collection[int] | None = None) -> None:
         """Follows the ledger, in which these leases have begun or ended; None: perhaps any."""
@@ -133,7 +147,7 @@ class RemoteWorkers:
         if may_have_lost:
             self.outbox.ask_again(number)
         for sent in self.sent.of(number) if lease is None or may_have_lost else ():
-            if lease is None or sent.work.mode is not Mode.RUN:
+            if sent.work.mode is not Mode.RUN or (lease is None and not self._is_open(sent.work)):
                 self._give_up(number, sent, 0)
             else:
                 self._ask(number, sent.work)

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.node.api import ReachedWorker
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
@@ -101,6 +101,15 @@ class Runners:
             self._spawn(self.remote.routes.run())
         self.remote.look(leases)
 
+    def look_after_pauses(self) -> None:
+        """Lets go of tasks elsewhere whose claims have changed while their holder, or this node, was absent.
+        Call it at intervals."""
+        self.remote.look_after_pauses()
+        if resumed_at := self.remote.resumed_at:
+            self._pools.pulled.lose_closed(
+                lambda fence, task_id: fence > resumed_at or self._ledger.holds(ids_of([task_id]), fence)
+            )
+
     # --- handlers -----------------------------------------------------------------------------------------------
 
     @property
@@ -128,10 +137,10 @@ class Runners:
         Arguments that the other workers have refused may fit that one."""
         own, away = self._pools.handlers.get(handler), False
         versions = {own.takes} if own is not None else set()
-        for number, lease in self._ledger.leases.items():
+        for lease in self._ledger.all_leases():
             if (takes := (self._catalog.takes(lease.code) or {}).get(handler)) is not None:
                 versions.add(takes)
-                away |= number not in self.remote.workers
+                away |= lease.session not in self.remote.workers
         return away and len(versions) > 1
 
     @property

@@ -1,17 +1,18 @@
-"""Keeps this node's session in the ledger. If that fails, stops the node's work before the session can lapse.
+"""Keeps this node's session in the ledger, and the lease that lets it start tasks (docs/internals/pauses.md).
 
-The node joins, sends heartbeats, and holds a lease that the heartbeats renew. When the lease runs out,
-``on_fenced`` is called: the node kills its workers and claims nothing, before the ledger can lapse its session. A
-heartbeat that is confirmed later shows whether the session still exists. If it does not, the node joins again
-under its next incarnation, and tells the ledger what it did under the last one (node/session/testimony.py).
+The node joins, sends heartbeats, and holds a lease that the heartbeats renew. When the lease runs out, the node
+starts and claims nothing, but its running tasks go on. A heartbeat that is confirmed later shows whether the
+session still exists. If it does not, the node joins again under its next incarnation, and tells the ledger what it
+did under the last one (node/session/testimony.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from typing import Any
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -31,7 +32,7 @@ LEAVE_LOOK_S = 0.05
 
 
 class Lease:
-    """The time until which this node may work. There is no lease before the first heartbeat is confirmed.
+    """The time until which this node may start tasks. There is no lease before the first heartbeat is confirmed.
 
     The ledger lapses a session ``timeout_ms`` of ledger time after it applied the last heartbeat, and ledger time
     never runs faster than a leader's monotonic clock. A node cannot see when its heartbeat was applied, but it
@@ -48,7 +49,7 @@ class Lease:
             )
         self._span_ms = timeout_ms - margin_ms
         self.deadline_ms = 0
-        """Work must have stopped at this time."""
+        """No task may start after this time. The graces of running tasks count from it."""
 
     def confirmed(self, sent_ms: int) -> None:
         """A heartbeat (or join) that was sent at ``sent_ms`` was applied. Late confirmations change nothing."""
@@ -59,7 +60,7 @@ class Lease:
         self.deadline_ms = 0
 
     def left_ms(self, now_ms: int) -> int:
-        """How long work may go on; 0 when it must not."""
+        """For how long tasks may still start."""
         return max(0, self.deadline_ms - now_ms)
 
 
@@ -67,8 +68,9 @@ class Lease:
 class SessionKeeper:
     """``heartbeat`` makes the heartbeat command for a session.
 
-    The keeper calls ``on_joined(session, incarnation)`` when work may begin, ``on_lease(deadline_ms)`` each
-    time that the lease was renewed, and ``on_fenced()`` when work must stop."""
+    The keeper calls ``on_joined(session, incarnation)`` when tasks may start, ``on_lease(deadline_ms)`` each
+    time that the lease was renewed, ``on_fenced()`` when it has ended, and ``on_closed()`` when the
+    session is gone."""
 
     _config: NodeConfig
     _proposer: Proposer
@@ -78,14 +80,18 @@ class SessionKeeper:
     _on_joined: Callable[[int, int], None]
     _on_lease: Callable[[int], None]
     _on_fenced: Callable[[], None]
+    _on_closed: Callable[[], None]
+    _spawn: Callable[[Coroutine[Any, Any, None]], None]
 
     lease: Lease = field(init=False)
     session = 0
     incarnation = 0
     fenced = True
     _fence_timer: asyncio.TimerHandle | None = field(default=None, init=False)
+    _is_closed: asyncio.Event = field(factory=asyncio.Event, init=False)
     is_aside = False
     """Whether this node cannot work, and leaves its partitions to the others (node/session/fitness.py)."""
+    _trouble = ""
     _hands_on = False
     _stopping = False
 
@@ -99,8 +105,13 @@ class SessionKeeper:
         while not self._stopping:
             if not self.session:
                 await self._join()
-            await asyncio.sleep(self._config.heartbeat_ms / 1000)
-            await self._beat()
+            self._is_closed.clear()
+            try:
+                async with asyncio.timeout(self._config.heartbeat_ms / 1000):
+                    await self._is_closed.wait()
+            except TimeoutError:
+                # Without waiting for the answer. Otherwise a slow ledger would delay each renewal twice.
+                self._spawn(self._beat(self.session))
 
     async def hand_on(self) -> None:
         """Tells the ledger that this node takes no more tasks, while its last ones end. Call it before ``leave``.
@@ -180,16 +191,21 @@ class SessionKeeper:
             case other:
                 raise TypeError(f"a Join was answered by {other!r}")
 
-    async def _beat(self) -> None:
+    async def _beat(self, session: int) -> None:
         sent_ms = self._clock.lease_ms()
         try:
             effects = await self._proposer.propose(
-                (replace(self._heartbeat(self.session), queues=self._queues),),
+                (replace(self._heartbeat(session), queues=self._queues),),
                 timeout_ms=self._config.session_timeout_ms,
             )
         except (Unavailable, OutcomeUnknown) as error:
-            _log.warning("heartbeat: %s", error)
+            if str(error) != self._trouble:
+                _log.warning("heartbeat: %s", error)
+            self._trouble = str(error)
             return
+        self._trouble = ""
+        if not session or session != self.session:
+            return  # the answer to another heartbeat came first, or the node has left
         match effects.answers[0]:
             case Renewed():
                 self._confirmed(sent_ms)
@@ -197,12 +213,16 @@ class SessionKeeper:
                 _log.warning("session %d lapsed: joining anew", self.session)
                 self.session = 0
                 self.lease.lost()
+                self._on_closed()
                 self._fence()
+                self._is_closed.set()
                 self.incarnation = self._next_incarnation(self.incarnation + 1)
             case other:
                 raise TypeError(f"a Heartbeat was answered by {other!r}")
 
     def _confirmed(self, sent_ms: int) -> None:
+        if not self.lease.left_ms(self._clock.lease_ms()):
+            self._lease_ended()  # after a pause, this answer may come before the timer
         self.lease.confirmed(sent_ms)
         left_ms = self.lease.left_ms(self._clock.lease_ms())
         if left_ms <= 0:
@@ -222,7 +242,8 @@ class SessionKeeper:
         if left_ms > 0:
             self._fence_timer = asyncio.get_running_loop().call_later(left_ms / 1000, self._lease_ended)
             return
-        _log.error("no heartbeat was confirmed in time: stopping work before the session can lapse")
+        if not self.fenced:
+            _log.warning("no heartbeat was confirmed in time: running tasks go on, and no others start")
         self._fence()
 
     def _fence(self) -> None:

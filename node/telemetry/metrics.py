@@ -110,7 +110,7 @@ gauge     certificate_expiry_timestamp_seconds      when the node's certificate 
 counter   cpu_seconds_total                         processor time of the node, without workers or shared writer
 gauge     disk_free_bytes{use}                      free space for the node's directory, and for the log
 gauge     disk_size_bytes{use}                      size of that file system
-counter   fenced_total                              how often the node lost its lease, and killed its workers
+counter   fenced_total                              how often the node lost its lease, and stopped starting tasks
 counter   history_dropped_rows_total                rows of the history that were deleted before PostgreSQL had them
 gauge     history_unshipped_timestamp_seconds       since when history waits for PostgreSQL; absent if none waits
 gauge     history_waiting_rows                      rows of the history that are not in PostgreSQL yet

@@ -29,6 +29,7 @@ from oncekeeper.dedup.claims import Dead, OpenClaim, Waiting, cut
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.commands import (
     Answered,
     Claim,
@@ -62,6 +63,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     ids = command.ids
     total = state.check_ids("ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
+    if state.version >= GRACES_SINCE:
+        check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
     holder = _holder(state, command)
     if command.session not in state.sessions or (holder != command.session and holder not in state.leases):
@@ -144,7 +147,8 @@ def _grant_within(
     if granted:
         ids = ids.part(0, granted)
         attempt = 1 if old is None else old.attempt
-        state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt))
+        grace_ms = command.grace_ms if state.version >= GRACES_SINCE else 0
+        state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt, grace_ms))
         put(spans, granted, Outcome.GRANTED, state.index, attempt)
         if command.needs_place and state.version >= VALUES_SINCE:
             state.values.started(ids, state.index, command.start_within_ms)

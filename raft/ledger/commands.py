@@ -126,6 +126,7 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     host: str = ""
     release: str = ""
     source: str = ""  # a digest of its application's source, for people
+    resumes: bool = False  # whether it can go on under a lease that was absent. Version 7
 
 
 class Keep(msgspec.Struct, frozen=True, array_like=True, tag="KP"):
@@ -142,6 +143,12 @@ class Lapse(msgspec.Struct, frozen=True, array_like=True, tag="Z"):
 
     session: int
     expires_ms: int
+
+
+class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="AB"):
+    """Closes an absent session or lease, because a person knows that it runs nothing any more. Version 7."""
+
+    session: int
 
 
 class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
@@ -188,6 +195,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     rank: int = 0
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_place: bool = False  # whether the tasks have a rule for their values (``Admit``). Version 6
+    grace_ms: int = 0  # how long the tasks may run after their holder's lease has ended. Version 7
 
 
 class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
@@ -429,7 +437,7 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
+    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads | Abandon
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
@@ -521,6 +529,15 @@ class LeaseClosed(SessionClosed, frozen=True, array_like=True, tag="lc"):
     pass
 
 
+class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
+    """A session or lease has become absent, or is live again (raft/ledger/absences.py)."""
+
+    session: int
+    node: str
+    incarnation: int
+    is_absent: bool
+
+
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
     ids: Ids
     fence: int
@@ -608,7 +625,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
 
 Event = (
     SessionOpened | SessionClosed | Suspected | Testified | Resolved | Freed | Deleted | QueueChanged
-    | LettersClosed | LeaseOpened | LeaseClosed
+    | LettersClosed | LeaseOpened | LeaseClosed | ReachChanged
     | LimitChanged | ScheduleChanged | ValuesFreed | TasksMerged | MergeEnded
 )  # fmt: skip
 

@@ -66,7 +66,10 @@ def _check_value(state: LedgerState, ids: Ids, value: TaskValue) -> None:
         _require(value.since_ms <= state.now_ms, f"{where} is from after now_ms={state.now_ms}")
         last = LEASES_FROM + state.leases_given if value.session > LEASES_FROM else state.last_session
         _require(value.session <= last, f"{where} names a session that never was")
-        _require(state.holder(value.session) is None or value.why == "doubt", f"{where} has a live session")
+        _require(
+            state.holder(value.session) is None or value.why in ("doubt", "lapsed"),
+            f"{where} has a live session",
+        )
     elif isinstance(value, MergedTask):
         _require(value.merge in state.values.leads, f"{where} was merged into no task")
     else:
@@ -93,7 +96,8 @@ def _check_indexes(state: LedgerState, by_home: dict[tuple[int, int], int]) -> N
 
 def _check_sessions(state: LedgerState) -> None:
     _require(
-        {*state.sessions, *state.leases} == set(state.open), "each live holder must have its index of claims"
+        sorted((*state.sessions, *state.leases, *state.absent)) == sorted(state.open),
+        "each holder must have its index of claims",
     )
     _require(
         state.session_of == {session.node: number for number, session in state.sessions.items()},

@@ -1,11 +1,9 @@
-"""The leases of remote workers, and the handlers that these workers have declared.
+"""The leases of remote workers.
 
 A lease holds claims as a session does, but a worker proposes nothing itself: a node claims tasks for it, and any
-node renews it. So the claims of a worker outlive every node. A lease lapses by ledger time, and its claims become
-suspects. Leases are numbered from LEASES_FROM, so a claim's number tells which kind of holder it has.
-
-Nodes without an application learn the handlers from the workers' *codes*. The last code stays when its workers have
-gone, so that a cluster without workers still takes tasks and fires schedules.
+node renews it. So the claims of a worker outlive every node. A lease lapses by ledger time
+(raft/ledger/absences.py). Leases are numbered from LEASES_FROM, so a claim's number tells which kind of holder it
+has.
 """
 
 from __future__ import annotations
@@ -13,31 +11,38 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Held
-from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseClosed, LeaseOpened
+from oncekeeper.raft.ledger.absences import absent_named, close, resume
+from oncekeeper.raft.ledger.commands import Done, Enlist, Gone, Joined, Keep, LeaseOpened
 from oncekeeper.raft.ledger.state import (
     LEASES_FROM,
     LedgerState,
-    WorkerCode,
     WorkerLease,
     check_name,
     check_number,
     check_text,
     reject,
 )
-from oncekeeper.raft.ledger.suspects import suspect_claims
+from oncekeeper.raft.ledger.worker_codes import forget_codes, new_code
 
 LEASES_SINCE = 6
 """The first version of the ledger that knows remote workers."""
 LEASES_MAX = 2_000
 """A proposal has a settlement for each worker, and must stay within ``commands_max``."""
-CODES_MAX = 64
-CODE_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 16
 QUEUES_MAX = 64
 
 
 def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     check_name("name", command.name)
+    if isinstance(absent := absent_named(state, command.name), WorkerLease):
+        if command.incarnation < absent.incarnation or command.continues not in (0, absent.session):
+            return Gone(command.continues)
+        if command.resumes and command.incarnation == absent.incarnation:
+            _check_room(state)
+            resume(state, absent)
+            return _renew(state, absent)
+        close(state, absent, "lapsed")  # such a worker has killed its tasks
+        return Gone(command.continues)
     if command.continues:
         known = state.leases.get(command.continues)
         # A ledger that was recovered may have given the number to another worker.
@@ -48,11 +53,11 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     live = state.leases.get(state.lease_of.get(command.name, 0))
     if live is not None and live.incarnation >= command.incarnation:
         return _renew(state, live) if live.incarnation == command.incarnation else Gone(0)
-    if live is None and len(state.leases) >= LEASES_MAX:
-        reject(f"name: {len(state.leases)} workers are live, as many as there may be")
-    code = state.codes.get(command.code) or _new_code(state, command)
+    if live is None:
+        _check_room(state)
+    code = state.codes.get(command.code) or new_code(state, command)
     if live is not None:
-        close_lease(state, live, "replaced")
+        close(state, live, "replaced")
     state.leases_given += 1
     number = LEASES_FROM + state.leases_given
     state.codes[command.code] = code
@@ -71,9 +76,14 @@ def enlist(state: LedgerState, command: Enlist) -> Joined | Gone:
     )
     state.lease_of[command.name] = number
     state.open[number] = Held()
-    _forget_codes(state)
+    forget_codes(state)
     state.events.append(LeaseOpened(number, command.name, command.incarnation))
     return Joined(number, state.now_ms)
+
+
+def _check_room(state: LedgerState) -> None:
+    if len(state.leases) >= LEASES_MAX:
+        reject(f"name: {len(state.leases)} workers are live, as many as there may be")
 
 
 def _check(state: LedgerState, command: Enlist) -> None:
@@ -92,13 +102,6 @@ def _check(state: LedgerState, command: Enlist) -> None:
             check_name(field, queue)
 
 
-def _new_code(state: LedgerState, command: Enlist) -> WorkerCode:
-    check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
-    if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
-        reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
-    return WorkerCode(command.handlers, command.scope, state.leases_given + 1)
-
-
 def _renew(state: LedgerState, lease: WorkerLease) -> Joined:
     state.leases[lease.session] = replace(lease, expires_ms=state.now_ms + lease.timeout_ms)
     return Joined(lease.session, state.now_ms)
@@ -110,30 +113,3 @@ def keep(state: LedgerState, command: Keep) -> Done:
         if (lease := state.leases.get(number)) is not None:
             _renew(state, lease)
     return Done()
-
-
-def lapse_leases(state: LedgerState) -> None:
-    """Closes the leases whose time is over."""
-    for number in sorted(
-        number for number, lease in state.leases.items() if lease.expires_ms <= state.now_ms
-    ):
-        close_lease(state, state.leases[number], "lapsed")
-
-
-def close_lease(state: LedgerState, lease: WorkerLease, why: str) -> None:
-    del state.leases[lease.session]
-    del state.lease_of[lease.node]
-    state.events.append(LeaseClosed(lease.session, lease.node, lease.incarnation, why))
-    suspect_claims(state, lease, why)
-    if len(state.codes) > 1:
-        _forget_codes(state)
-
-
-def _forget_codes(state: LedgerState) -> None:
-    """Forgets each code without a worker, if another code may declare all the handlers that it does."""
-    used = {lease.code for lease in state.leases.values()}
-    for digest in sorted(state.codes.keys() - used, key=lambda each: state.codes[each].rank):
-        scope = set(state.codes[digest].scope)
-        others = (set(code.scope) for each, code in state.codes.items() if each != digest)
-        if len(state.codes) > CODES_MAX or any(not other or (scope and scope <= other) for other in others):
-            del state.codes[digest]

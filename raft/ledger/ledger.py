@@ -28,6 +28,7 @@ from oncekeeper.raft.ledger import queues as ledger_registry
 from oncekeeper.raft.ledger import schedules as ledger_schedules
 from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import suspects as ledger_suspects
+from oncekeeper.raft.ledger.absences import abandon
 from oncekeeper.raft.ledger.access import put_access
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
@@ -67,6 +68,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Join: ledger_sessions.join,
     c.Leave: ledger_sessions.leave,
     c.Lapse: ledger_sessions.lapse,
+    c.Abandon: abandon,
     c.Enlist: enlist,
     c.Keep: keep,
     c.RaiseVersion: raise_version,

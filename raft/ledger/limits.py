@@ -7,7 +7,7 @@ of the limits that its node knew (``revision``). A claim that was made under old
 whole.
 
 **Never more than N run.** The ledger counts the open claims of a scope. A claim closes when its task has ended, or
-when its session is over, and a node kills its workers before that. So every running task is counted.
+when its grace is over, and the task is killed before that. So every running task is counted.
 
 **Never more than N start in any window of W.** The ledger keeps the grants of the last W, and grants no more than N
 in that time (a sliding window log). Two things could make the tasks start closer together than their grants:

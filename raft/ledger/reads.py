@@ -116,6 +116,19 @@ class LedgerReads:
         return MappingProxyType(self._state.leases)
 
     @property
+    def absent(self) -> Mapping[int, Session | WorkerLease]:
+        """The silent sessions and leases whose tasks may still run, by number."""
+        return MappingProxyType(self._state.absent)
+
+    def all_leases(self) -> list[WorkerLease]:
+        """Returns the live leases, and the absent ones."""
+        return self._state.all_leases()
+
+    def holds(self, ids: Ids, fence: int) -> bool:
+        """Whether some of these ids are still claimed under this fence."""
+        return any(claim is not None and claim.fence == fence for _, claim in self.claims(ids))
+
+    @property
     def codes(self) -> Mapping[bytes, WorkerCode]:
         """What remote workers have declared, by digest. It is empty only if there has never been such a worker."""
         return MappingProxyType(self._state.codes)
@@ -179,7 +192,8 @@ class LedgerReads:
             ((_, _, outcome),) = self._state.unknown(ids)
             return TaskState(outcome.name.lower(), attempt=1 if outcome is Outcome.NEW else 0)
         if isinstance(value, OpenClaim):
-            holder = self._state.sessions.get(value.session) or self._state.leases[value.session]
+            holder = self._state.holder(value.session)
+            assert holder is not None
             return TaskState(
                 "claimed", value.fence, value.session, holder.node, holder.incarnation, value.attempt
             )
@@ -251,6 +265,17 @@ class LedgerReads:
     def stops(self, ids: Ids) -> list[tuple[int, str | None]]:
         """Returns (count, who has cancelled them while they ran, or None) for the ids in their order."""
         return self._state.stopped.spans(ids)
+
+    def stopped_of(self, holder: int) -> tuple[TaskId, ...]:
+        """Returns the tasks of a session or lease that somebody has cancelled while they ran."""
+        claimed = (ids for ids, _, _ in self.open_claims(holder)) if self._state.stopped else ()
+        return tuple(
+            each
+            for ids in claimed
+            for part, _, by in cut(ids, self.stops(ids))
+            if by is not None
+            for each in part
+        )
 
     def suspects_of(self, node: str) -> tuple[SuspectRun, ...]:
         """Returns the suspects whose claim this node had, in canonical order.

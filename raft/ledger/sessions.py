@@ -18,6 +18,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Held
+from oncekeeper.raft.ledger.absences import absent_named, close, lose, lose_silent, resume
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Advanced,
@@ -29,10 +30,8 @@ from oncekeeper.raft.ledger.commands import (
     Lapse,
     Leave,
     Renewed,
-    SessionClosed,
     SessionOpened,
 )
-from oncekeeper.raft.ledger.leases import close_lease, lapse_leases
 from oncekeeper.raft.ledger.retention import retire
 from oncekeeper.raft.ledger.state import (
     LedgerState,
@@ -43,7 +42,6 @@ from oncekeeper.raft.ledger.state import (
     check_text,
     reject,
 )
-from oncekeeper.raft.ledger.suspects import suspect_claims
 
 HTTP_BYTES_MAX = 256
 LAPSES_SINCE = 5
@@ -68,6 +66,12 @@ def join(state: LedgerState, command: Join) -> Joined:
     live = state.session_of.get(command.node)
     if live is None and len(state.sessions) >= settings.sessions_max:
         reject(f"node: {len(state.sessions)} sessions are live, as many as sessions_max allows")
+    if isinstance(absent := absent_named(state, command.node), Session):
+        if absent.incarnation == command.incarnation:
+            resume(state, absent)
+            live = absent.session
+        else:
+            close(state, absent, "replaced")
     if live is not None and state.sessions[live].incarnation < command.incarnation:
         close(state, state.sessions[live], "replaced")
         live = None
@@ -96,7 +100,11 @@ def _remember_node(state: LedgerState, session: Session) -> None:
     state.nodes[session.node] = NodeSeen(session.incarnation, state.now_ms)
     if len(state.nodes) > state.settings.nodes_max:
         # Forget the node that joined longest ago and has no session. It may then join with any incarnation.
-        gone = (node for node in state.nodes if node != session.node and node not in state.session_of)
+        gone = state.nodes.keys() - {
+            session.node,
+            *state.session_of,
+            *(each.node for each in state.absent.values()),
+        }
         oldest = min(gone, key=lambda node: (state.nodes[node].joined_ms, node), default=None)
         if oldest is not None:
             del state.nodes[oldest]
@@ -104,9 +112,10 @@ def _remember_node(state: LedgerState, session: Session) -> None:
 
 def heartbeat(state: LedgerState, command: Heartbeat) -> Renewed | Gone:
     check_number("session", command.session, 0, 2**63 - 1)
-    session = state.sessions.get(command.session)
-    if session is None:
+    if not isinstance(session := state.holder(command.session), Session):
         return Gone(command.session)
+    if command.session in state.absent:
+        resume(state, session)
     state.heard[command.session] = command
     expires_ms = _unused(state, session.session, state.now_ms + session.timeout_ms)
     state.sessions[command.session] = replace(session, expires_ms=expires_ms)
@@ -127,29 +136,16 @@ def lapse(state: LedgerState, command: Lapse) -> Done | Gone | Renewed:
         return Gone(command.session)
     if session.expires_ms != command.expires_ms:
         return Renewed(state.now_ms)
-    close(state, session, "lapsed")
+    lose(state, session)
     return Done()
 
 
 def leave(state: LedgerState, command: Leave) -> Done | Gone:
     check_number("session", command.session, 0, 2**63 - 1)
-    if (lease := state.leases.get(command.session)) is not None:
-        close_lease(state, lease, "left")
-        return Done()
-    session = state.sessions.get(command.session)
-    if session is None:
+    if (holder := state.holder(command.session)) is None:
         return Gone(command.session)
-    close(state, session, "left")
+    close(state, holder, "left")
     return Done()
-
-
-def close(state: LedgerState, session: Session, why: str) -> None:
-    """Closes a session. Its open claims become suspects, and it can settle nothing any more."""
-    del state.sessions[session.session]
-    del state.session_of[session.node]
-    state.heard.pop(session.session, None)
-    state.events.append(SessionClosed(session.session, session.node, session.incarnation, why))
-    suspect_claims(state, session, why)
 
 
 def advance(state: LedgerState, command: Advance) -> Advanced:
@@ -165,10 +161,7 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
             return Advanced(state.now_ms)
     before = state.now_ms
     state.now_ms = before + min(command.elapsed_ms, state.settings.advance_ms_max)
-    for session in sorted(state.sessions.values(), key=lambda each: each.session):
-        if session.expires_ms <= state.now_ms:
-            close(state, session, "lapsed")
-    lapse_leases(state)
+    lose_silent(state)
     state.limits.tick(state.now_ms, state.sessions)
     state.values.tick(state.now_ms)
     state.tokens.retire(state.now_ms)

@@ -29,13 +29,14 @@ import msgspec
 from msgspec.structs import astuple
 
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.dedup.claims import Held
+from oncekeeper.dedup.claims import Held, OpenClaim
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.views import in_pieces
+from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
 from oncekeeper.raft.ledger.limits import LimitsRow
 from oncekeeper.raft.ledger.state import (
@@ -93,9 +94,11 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
     value_places: ValuesRow = ValuesRow()
     overlaps: tuple[tuple[str, Overlap], ...] = ()
+    absent_sessions: tuple[Session, ...] = ()
+    absent_leases: tuple[WorkerLease, ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (29, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (31, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 
@@ -154,7 +157,7 @@ class FrozenState:
             "keyed": _array(
                 (ids.keys, values.setdefault(value, len(values))) for ids, value in batches((), keys)
             ),
-            "values": _array(values),
+            "values": _array(values if self._version >= GRACES_SINCE else map(_without_grace, values)),
             "pasts": _array(self._pasts.items()),
         }
 
@@ -171,6 +174,7 @@ class FrozenState:
 def freeze(state: LedgerState) -> FrozenState:
     """Returns the state as it is now, ready to be turned into bytes. ``state`` may change meanwhile."""
     body_fields, setting_fields = _FIELDS[state.version]
+    absent = [state.absent[number] for number in sorted(state.absent)]
     body = _Body(
         bloom_seed=state.bloom_seed,
         settings=state.settings,
@@ -200,10 +204,16 @@ def freeze(state: LedgerState) -> FrozenState:
         codes=tuple(sorted(state.codes.items())),
         value_places=state.values.row(),
         overlaps=tuple(sorted(state.overlaps.items())),
+        absent_sessions=tuple(each for each in absent if isinstance(each, Session)),
+        absent_leases=tuple(each for each in absent if isinstance(each, WorkerLease)),
     )
     row = dict(zip(_Body.__struct_fields__[:body_fields], astuple(body), strict=False))
     row["settings"] = astuple(state.settings)[:setting_fields]
     return FrozenState(state, {name: [_encoder.encode(field)] for name, field in row.items()})
+
+
+def _without_grace(value: TaskValue) -> object:
+    return ("o", value.fence, value.session, value.attempt) if isinstance(value, OpenClaim) else value
 
 
 def _array(items: Iterable[object]) -> list[bytes]:
@@ -278,6 +288,9 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
         state.leases[lease.session] = lease
         state.lease_of[lease.node] = lease.session
         state.open[lease.session] = Held()
+    for holder in body.absent_sessions + body.absent_leases:
+        state.absent[holder.session] = holder
+        state.open[holder.session] = Held()
     try:
         _load_states(state, body)
     except (IndexError, KeyError) as error:

@@ -261,6 +261,8 @@ class LedgerState:
         self.nodes: dict[str, NodeSeen] = {}
         self.leases: dict[int, WorkerLease] = {}
         self.lease_of: dict[str, int] = {}
+        self.absent: dict[int, Session | WorkerLease] = {}
+        """The silent sessions and leases that still hold claims (raft/ledger/absences.py)."""
         self.leases_given = 0
         self.codes: dict[bytes, WorkerCode] = {}
         self.states = TaskStates()
@@ -469,8 +471,15 @@ class LedgerState:
         return self.states.unended.runs + failed
 
     def holder(self, number: int) -> Session | WorkerLease | None:
-        """Returns the live session or lease with this number."""
-        return self.sessions.get(number) or self.leases.get(number)
+        """Returns the session or lease with this number, if it is live or absent."""
+        return self.sessions.get(number) or self.leases.get(number) or self.absent.get(number)
+
+    def all_leases(self) -> list[WorkerLease]:
+        """Returns the live leases, and the absent ones."""
+        return [
+            *self.leases.values(),
+            *(each for each in self.absent.values() if isinstance(each, WorkerLease)),
+        ]
 
     def parts(self, ids: Ids) -> Iterator[tuple[Ids, int, TaskValue | None]]:
         """Yields ``ids`` in parts that have one value each: (ids, count, value).

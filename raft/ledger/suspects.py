@@ -1,6 +1,6 @@
 """Suspects: how a claim becomes a suspect, what evidence counts, and what closes a suspect.
 
-    claimed --its session closes--> suspect
+    claimed --its session closes, or its grace is over--> suspect
     suspect --testimony: finished--> executed        suspect --ruling: executed-->     executed
             --testimony: never started--> waiting            --ruling: not executed--> waiting (next attempt)
             --testimony: failed--> waiting (next)            --ruling: held-->         suspect, for a person
@@ -40,7 +40,6 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.state import (
-    LedgerCorrupt,
     LedgerState,
     Session,
     TaskValue,
@@ -77,23 +76,15 @@ def standing(value: TaskValue) -> tuple[Outcome, int, int]:
     return Outcome.MERGED if isinstance(value, MergedTask) else Outcome.NEW, 0, 0
 
 
-def suspect_claims(state: LedgerState, session: Session | WorkerLease, why: str) -> None:
-    """Turns all open claims of a session or lease that is being closed into suspects."""
-    for ids, claim in open_claims(state, session.session):
-        suspect = Suspect(
-            fence=claim.fence,
-            session=session.session,
-            node=session.node,
-            incarnation=session.incarnation,
-            attempt=claim.attempt,
-            why=why,
-            since_ms=state.now_ms,
-        )
-        state.move(ids, len(ids), claim, suspect)
-        state.events.append(Suspected(ids, claim.fence, session.node, session.incarnation, why))
-    left = state.open.pop(session.session).count
-    if left:
-        raise LedgerCorrupt(f"session {session.session} was closed with {left} claims that no map holds")
+def suspect_claim(
+    state: LedgerState, holder: Session | WorkerLease, ids: Ids, claim: OpenClaim, why: str
+) -> None:
+    """Turns an open claim into a suspect, because its tasks have surely stopped and nobody has settled them."""
+    suspect = Suspect(
+        claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
+    )
+    state.move(ids, len(ids), claim, suspect)
+    state.events.append(Suspected(ids, claim.fence, holder.node, holder.incarnation, why))
 
 
 def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]:
@@ -107,7 +98,7 @@ def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]
         for part, _, value in state.under(held, fence):
             if isinstance(value, OpenClaim):
                 found.setdefault(value, []).append(part)
-        for claim in sorted(found, key=lambda each: each.attempt):
+        for claim in sorted(found, key=lambda each: (each.attempt, each.grace_ms)):
             listing.append((merged(found[claim]), claim))
     return listing
 

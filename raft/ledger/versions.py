@@ -39,6 +39,7 @@ import msgspec
 
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
+    Abandon,
     Admit,
     Close,
     Done,
@@ -67,7 +68,8 @@ with a key of their own. From version 5 on, a leader may end the session of a si
 From version 6 on, the sessions that wait for limits have one order in all scopes (raft/ledger/limits.py), the
 ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
 letters can be closed, tasks hold places for their values (raft/ledger/values.py), remote workers have leases
-(raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py)."""
+(raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
+From version 7 on, claims outlast a pause of their holder (raft/ledger/absences.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -81,6 +83,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Keep: 6,
     Admit: 6,
     ForgetLeads: 6,
+    Abandon: 7,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

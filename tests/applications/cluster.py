@@ -22,6 +22,7 @@ from oncekeeper.node.cluster.directory import create, read_secret
 from oncekeeper.node.cluster.settings import SETTINGS as KNOWN
 from tests.applications.plan import FORGETS_S, World
 from tests.applications.witness import NODE_VARIABLE, WORKER_VARIABLE
+from tests.support.places import SHORT_GRACES
 
 PARTITIONS = 6
 NODES_USER = "nodes"
@@ -35,7 +36,8 @@ SETTINGS = {
     "cpu_workers": 1,
     "isolated_workers": 1,
 }
-REMOTE_SETTINGS = {"testimony_wait_ms": 3_000, "worker_lease_ms": 10_000}  # a killed worker never testifies
+# A killed worker never testifies.
+REMOTE_SETTINGS = {"testimony_wait_ms": 3_000, "worker_lease_ms": 10_000, **SHORT_GRACES}
 # No setting changes how long the ledger remembers. Python imports this file when a node starts.
 FORGETFUL = f"""\
 import sys

@@ -18,9 +18,9 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolSettings, Printed, WorkerEnded, WorkerFailed, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.pools.supervisor import WorkerSupervisor
+from oncekeeper.worker.deadlines import LIFE_AT
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
-from oncekeeper.worker.reaper import LIFE_AT
 from oncekeeper.worker.work_journal import DATA_AT
 from tests.support.worker_pool import (
     LEASE_FOR_EVER,

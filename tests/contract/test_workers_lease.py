@@ -1,17 +1,19 @@
-"""A busy node that loses its lease again and again must not spend all its time on starting workers."""
+"""What the end of a lease does to real workers: tasks go on until their deadline, and few processes start anew."""
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
+import pytest
 
-from oncekeeper.chaos.harness.waiting import eventually_async
-from oncekeeper.dedup.ids import Ids
+from oncekeeper.chaos.harness.waiting import eventually, eventually_async
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.node.pools import watchdog
 from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
-from oncekeeper.worker.messages import APART, Ended, Mode, Work
+from oncekeeper.worker.messages import APART, Culprit, Ended
 from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines
 
 
@@ -51,17 +53,57 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
 
 async def test_processes_apart_that_end_with_the_lease_come_back_only_when_needed(tmp_path: Path) -> None:
     async with bench(tmp_path / "work", cpu_workers=0) as it:
-
-        async def run_apart() -> Ended:
-            it.number += 1
-            ids = Ids(((it.number, 1),))
-            it.pools.submit(Work(it.number, Mode.RUN, "bad.nothing", ids, 5, 2, 0, (b"{}",), runs_apart=True))
-            return (await it.ends(it.number, 1))[0].ended
-
-        assert await run_apart() is Ended.DONE
-        (first,) = workers(it, APART)
+        number = await start_nap(it, tmp_path / "marks", runs_apart=True)
         it.pools.kill_all()
-        await eventually_async("it has ended", lambda: first not in workers(it, APART))
+        await it.ends(number, 1)
         assert not workers(it, APART)
         it.pools.set_lease(LEASE_FOR_EVER)
-        assert await run_apart() is Ended.DONE
+        assert (await it.ends(it.submit("bad.nothing", [b"{}"], runs_apart=True), 1))[0].ended is Ended.DONE
+
+
+async def start_nap(it, marks, pause_s=600, **fields):
+    before = len(lines(marks))
+    number = it.submit("bad.nap", [body(path=str(marks), pause_s=pause_s)], **fields)
+    await eventually_async("it runs", lambda: len(lines(marks)) > before)
+    return number
+
+
+async def test_a_task_runs_on_for_its_grace_and_a_finished_one_is_no_reason_to_kill_it(tmp_path):
+    async with bench(tmp_path / "work", cpu_workers=0) as it:
+        assert await it.states("bad.nothing", b"{}") == [Ended.DONE]
+        number = await start_nap(it, tmp_path / "marks", 0.5, grace_ms=600_000)
+        it.pools.set_lease(now_ns())
+        assert (await it.ends(number, 1))[0].ended is Ended.DONE
+
+
+@pytest.mark.parametrize("first", ["reaper", "node"])
+async def test_a_new_lease_does_not_save_a_task_after_its_deadline_and_the_kill_is_no_crash(tmp_path, first):
+    it = Bench(tmp_path / "work", PoolSettings(cpu_workers=0), APP, ROOT, 1)
+    await it.pools.start()
+    try:
+        (worker,) = workers(it, "io")
+        reaper = psutil.Process(worker).parent()
+        reaper.suspend()
+        it.pools.set_lease(LEASE_FOR_EVER)
+        number = await start_nap(it, tmp_path / "marks", grace_ms=100)
+        it.pools.set_lease(now_ns() - 100_000_000)
+        if first == "reaper":
+            reaper.resume()
+            eventually("it is killed while the node stands still", lambda: not is_running(worker))
+        it.pools.set_lease(LEASE_FOR_EVER)
+        await it.ends(number, 1)
+        (part,) = it.reports[-1].parts
+        assert (part.ended, part.culprit, "grace_ms" in part.error) == (Ended.CRASHED, Culprit.NODE, True)
+    finally:
+        await it.pools.stop(grace_s=0.0)
+
+
+async def test_the_time_in_which_the_machine_stands_still_is_not_time_to_run(tmp_path, monkeypatch):
+    async with bench(tmp_path / "work", cpu_workers=0) as it:
+        number = await start_nap(it, tmp_path / "marks", 0.5, ttr_ms=60_000)
+        it.pools._supervisor.watchdog.look_soon()
+        monkeypatch.setattr(
+            watchdog, "time", SimpleNamespace(clock_gettime_ns=lambda _: now_ns() + 100 * 10**9)
+        )
+        assert (await it.ends(number, 1))[0].ended is Ended.DONE
+        assert not any(slot.ailing for slot in it.pools._supervisor.all)

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from oncekeeper.dedup import suspects as suspect_values
+from oncekeeper.raft.ledger import absences as ledger_absences
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import leases as ledger_leases
 from oncekeeper.raft.ledger import queues as ledger_registry
@@ -72,7 +73,7 @@ PLANTED = [
     ("a claim for a lease is granted twice", ledger_claims, "value.session == command.session ==", "value.session =="),
     ("a worker continues another's lease", ledger_leases, "known.node != command.name", "False"),
     ("an older incarnation of a worker enlists", ledger_leases, "live.incarnation >= command", "live.incarnation == command"),
-    ("leases never lapse", ledger_sessions, "    lapse_leases(state)", "    pass"),
+    ("leases never lapse", ledger_absences, ", *state.leases.values()]", "]"),
     ("a snapshot forgets how many leases were given", ledger_snapshot, "= body.leases_given,", "= len(body.leases),"),
     ("a closed letter is revived", ledger_registry, "elif isinstance(value, Closed):", "elif False:"),
     ("a task that may still come is closed", ledger_registry, " and command.forgotten", ""),

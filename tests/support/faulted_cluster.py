@@ -9,6 +9,7 @@ from oncekeeper.chaos.harness.node_processes import NodeProcesses
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.node.cluster.directory import create
+from tests.support.places import SHORT_GRACES
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = "tests.support.faulted_app:app"
@@ -107,7 +108,12 @@ def faulted_cluster(folder, app="", log_settings=None, nodes=3, **settings):
     (folder / "events").touch()
     shared = {"coordinate_only": not app, **(log_settings or {})}
     cluster = create(
-        folder / "data", nodes=nodes, app=app, app_dir=ROOT, log_settings=shared, settings=settings
+        folder / "data",
+        nodes=nodes,
+        app=app,
+        app_dir=ROOT,
+        log_settings=shared,
+        settings=SHORT_GRACES | settings,
     )
     environment = {"FAULTED_HOME": str(folder)}
     with (

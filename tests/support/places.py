@@ -55,3 +55,7 @@ def cluster_up(folder: Path, app: str, *options: str, workers: int = 0) -> Itera
         stack.callback(oncekeeper, folder, "cluster", "down", "--timeout", "5")
         stack.enter_context(remote_workers(folder, app, workers))
         yield
+
+
+SHORT_GRACES = {"grace_ms": 2_000, "grace_ms_max": 2_000}
+"""For tests that wait for the tasks of a node or remote worker that stays dead."""

@@ -27,13 +27,14 @@ from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import ask_nodes
-from tests.support.places import place_settings
+from tests.support.places import SHORT_GRACES, place_settings
 
 APP_DIR = Path(__file__).resolve().parents[2]
 SETTINGS: dict[str, object] = {
     "testimony_wait_ms": 1000,
     "cpu_workers": 1,
     "io_workers": 1,
+    **SHORT_GRACES,
 }
 # The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session.
 ALONE: dict[str, object] = {"session_timeout_ms": 20_000}

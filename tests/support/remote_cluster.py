@@ -8,6 +8,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.node.cluster.directory import create
 from tests.support import remote_app
+from tests.support.places import SHORT_GRACES
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = "tests.support.remote_app:app"
@@ -44,7 +45,7 @@ def remote_cluster(folder, log_settings=None, **settings):
         app="",
         app_dir=folder,
         log_settings={"coordinate_only": True, **(log_settings or {})},
-        settings=settings,
+        settings=SHORT_GRACES | settings,
     )
     environment = {remote_app.HOME: str(folder)}
     with (

@@ -48,7 +48,7 @@ LIMITS: dict[str, int | str] = {
     "nodes that vote": "raft.members:VOTERS_MAX",
     "nodes that observe": "raft.members:OBSERVERS_MAX",
     "remote workers": "raft.ledger.leases:LEASES_MAX",
-    "versions of the code": "raft.ledger.leases:CODES_MAX",
+    "versions of the code": "raft.ledger.worker_codes:CODES_MAX",
     "queues that one of them": "raft.ledger.leases:QUEUES_MAX",
     "partitions": "log.tables.log:PARTITIONS_MAX",
     "people": "raft.ledger.access:ACCESS_MAX",

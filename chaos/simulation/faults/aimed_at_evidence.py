@@ -8,6 +8,7 @@ from collections.abc import Callable
 from oncekeeper.chaos.simulation.faults.strikes import Healer, Strikes
 from oncekeeper.chaos.simulation.machines.machine import MachineProcess
 from oncekeeper.chaos.simulation.machines.process import Process
+from oncekeeper.node.pools.slot import Handed
 from oncekeeper.raft.ledger.commands import Fact, Testified
 from oncekeeper.worker.messages import Work
 
@@ -164,6 +165,12 @@ class AimedAtEvidence(Strikes):
                 process = self._process(name)
                 if process is not None:
                     process.die()
+            # A recovery waits only for grace_ms. So backup.md says to stop workers with longer tasks.
+            for agent in self.agents.those(lambda each: any(map(outlasts, each.pools._handed.values()))):
+                agent.die()
+
+        def outlasts(handed: Handed) -> bool:
+            return handed.work.grace_ms > world.grace_ms
 
         stop_all()
 

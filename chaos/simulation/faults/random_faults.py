@@ -13,8 +13,8 @@ from collections.abc import Callable
 import oncekeeper.node.coordinator.delays
 from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
-from oncekeeper.chaos.simulation.faults.aimed_at_workers import AimedAtWorkers
 from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
+from oncekeeper.chaos.simulation.faults.pauses import Pauses
 from oncekeeper.chaos.simulation.faults.strikes import Healer
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.files import any_bit
@@ -32,7 +32,7 @@ PAUSE_S = 10.0
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 
-class RandomFaults(AimedFaults, AimedAtClocks, AimedAtWorkers):
+class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
     def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
         super().__init__(world, nodes, agents)
         world.healed_s = 2.0 + 1.5 * world.random.random()
@@ -68,6 +68,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, AimedAtWorkers):
             **self.aimed_at_evidence(),
             **self.aimed_at_times(),
             **self.aimed_at_workers(),
+            **self.pauses(),
         }
 
     @property
@@ -75,7 +76,7 @@ class RandomFaults(AimedFaults, AimedAtClocks, AimedAtWorkers):
         return list(self._kinds)
 
     def needs_s(self, name: str) -> float:
-        return super().needs_s(name) or self.remote_needs_s(name)
+        return super().needs_s(name) or self.remote_needs_s(name) or self.pause_needs_s(name)
 
     def start(self) -> None:
         world, draw = self.world, self.random

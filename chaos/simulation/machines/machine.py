@@ -16,7 +16,7 @@ from oncekeeper.chaos.simulation.world import World
 from oncekeeper.node.pools.evidence import Manifest
 from oncekeeper.raft.storage.store import FOUND_EMPTY
 from oncekeeper.worker import work_journal as layout
-from oncekeeper.worker.reaper import LIFE_AT
+from oncekeeper.worker.deadlines import LIFE_AT
 from oncekeeper.worker.work_journal import Journal
 
 DATA = "/data"

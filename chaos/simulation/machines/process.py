@@ -328,6 +328,8 @@ def build_parts(process: Process) -> Parts:
         session_timeout_ms=world.session_ms,
         heartbeat_ms=world.heartbeat_ms,
         fence_margin_ms=world.margin_ms,
+        grace_ms=world.grace_ms,
+        grace_ms_max=world.grace_ms_max,
         testimony_wait_ms=TESTIMONY_MS,
         check_wait_ms=CHECK_MS,
         drain_ms_max=500,

@@ -6,7 +6,7 @@ series of steps in virtual time. It may die between any two steps:
     lease? -> start mark -> … -> effect, at the sink -> … -> finish mark -> … -> report
 
 The journals are in the machine's memory (chaos/simulation/machines/machine.py). So they survive the process, but
-not a reboot of the machine. The reaper is a timer that ends with the lease.
+not a reboot of the machine. The reaper is a timer.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from oncekeeper.chaos.simulation.machines.machine import (
     WorkerParent,
 )
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.suspects import place
 from oncekeeper.node.pools.evidence import Evidence, Manifest, Unsound, weigh
+from oncekeeper.node.pools.pools import NODE_FAILED
 from oncekeeper.node.pools.slot import Slot
 from oncekeeper.node.pools.supervisor import DOUBTS, WorkerSupervisor
+from oncekeeper.worker.deadlines import LOOK_NS, REAPED_AT
 from oncekeeper.worker.frames import Down, Job, LookAtOutbox, OutboxSeen, ReportFrame, Stop, WorkerHello
 from oncekeeper.worker.messages import APART, Ended, Mode, Part, Report, Work
-from oncekeeper.worker.reaper import NO_LEASE_LOOK_NS
 from oncekeeper.worker.work_journal import State
 
 THREADS = 4
@@ -103,7 +105,8 @@ class SimulatedWorker(MachineProcess):
         """How many tasks are running now, by queue and handler."""
         self._started: set[TaskId] = set()
         """The tasks that are inside their handler."""
-        self._over_ns = 0
+        self.sent: dict[int, tuple[Work, int]] = {}
+        """By number: each Work of the node, and for how many of its tasks the node has not read a report."""
 
     def begin(self) -> None:
         """Waits for the lock on the journal, which the slot's former process holds until it ends."""
@@ -112,8 +115,6 @@ class SimulatedWorker(MachineProcess):
             self.after(0.002, self.begin)
             return
         self.journal.holder = self
-        if self.journal.life_ns <= self.machine.clock.time() * 1e9:
-            self._over_ns = self.journal.life_ns
         self._look_at_lease()
         self.after(0.005 + 0.01 * self.machine.random.random(), self._hello)
 
@@ -121,16 +122,22 @@ class SimulatedWorker(MachineProcess):
         """Does what the reaper does (worker/reaper.py)."""
         if self.dead:
             return
-        machine, until_ns = self.machine, self.journal.life_ns
-        left_ns = until_ns - machine.clock.time() * 1e9
-        if left_ns <= 0 and until_ns not in (0, self._over_ns):
-            self._over_ns = until_ns
-            if not self.journal.is_unused:
-                machine.world.judge.expected_workers.fenced(machine.name)
-                self.die(-9)
-        wait_s = (left_ns if left_ns > 0 else NO_LEASE_LOOK_NS) / 1e9 / machine.clock.rate
+        machine = self.machine
+        if not (left_ns := self.journal.time_left_ns(int(machine.clock.time() * 1e9))):
+            self.journal.data[REAPED_AT] = 1
+            self.fenced()
+            self.die(-9)
+        wait_s = (left_ns or LOOK_NS) / 1e9 / machine.clock.rate
         late_s = 0.002 * machine.scheduler.random.random()
         machine.scheduler.after(wait_s + late_s, machine.kernel, self._look_at_lease)
+
+    def fenced(self) -> None:
+        """Lets the judge compare the time of this kill with the graces that the manual promises."""
+        world = self.machine.world
+        runs = (work for work, _ in self.sent.values() if work.mode is Mode.RUN)
+        deadline_ms = self.journal.life_ns / 1e6 + min(map(world.promised_grace_ms, runs), default=0)
+        early_ms = deadline_ms - 1000 * self.machine.clock.time()
+        world.judge.expected_workers.fenced(self.machine.name, sorted(self._started, key=place), early_ms)
 
     def _hello(self) -> None:
         self._say(WorkerHello(self.pid, self.machine.world.handlers))
@@ -318,17 +325,27 @@ class SimulatedWorkerProcess:
     def send(self, message: Down) -> None:
         worker = self._worker
         if worker is not None and not worker.dead:
+            if isinstance(message, Job):
+                worker.sent[message.work.number] = message.work, len(message.work.bodies)
             worker.after(0.0001, worker.take, message)
 
     def hear(self, message: Any) -> None:
-        self._later(self._on_hello if isinstance(message, WorkerHello) else self._on_reports, message)
+        self._later(self._on_hello if isinstance(message, WorkerHello) else self._read, message)
+
+    def _read(self, message: Any) -> None:
+        assert self._worker is not None
+        for report in message.reports if isinstance(message, ReportFrame) else ():
+            work, left = self._worker.sent.pop(report.number)
+            if left > 1:
+                self._worker.sent[report.number] = work, left - 1
+        self._on_reports(message)
 
     def ended(self, status: int) -> None:
         self._later(self._on_end, status)
 
     def kill(self, why: str, killed_for: str = "") -> None:
-        if killed_for == "fenced":
-            self._machine.world.judge.expected_workers.fenced(self._machine.name)
+        if killed_for == "fenced" and why != NODE_FAILED and self._worker is not None:
+            self._worker.fenced()
         if not self.killed_why:
             self.killed_why, self.killed_for = why, killed_for
         if self._worker is not None:

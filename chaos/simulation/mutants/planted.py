@@ -20,6 +20,7 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
 )
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
+from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
 from oncekeeper.chaos.simulation.mutants.planted_in_values import PLANTS_IN_VALUES
 from oncekeeper.chaos.simulation.world import LATE_SNAPSHOT, LONG_PAUSE
 from oncekeeper.dedup.key_generation import KeyGeneration
@@ -636,7 +637,7 @@ PLANTS = (
     Plant(
         "workers-die-with-their-node",
         "a remote worker kills its tasks when it loses its connection",
-        edit(Agent, "_tell", "self._trouble = trouble", "self._trouble = trouble; self._fence()"),
+        edit(Agent, "_tell", "self._trouble = trouble", "self._trouble = trouble; self.pools.kill_all()"),
         {"fault": NODE_DIES},
     ),
     Plant(
@@ -645,6 +646,7 @@ PLANTS = (
         edit(Recovery, "_begin_generation", "await self._outwait_workers()", "pass"),
         {"fault": QUICK_RESTORE},
     ),
+    *PLANTS_IN_PAUSES,
     *PLANTS_IN_VALUES,
 )
 BY_NAME = {plant.name: plant for plant in PLANTS}

@@ -53,6 +53,12 @@ def full() -> Driver:
 def test_a_restored_ledger_has_all_that_was_stored() -> None:
     driver = full()
     driver.raise_version(NEWEST)
+    silent = driver.join("n4", timeout_ms=50)
+    lease = driver.do(Enlist("host/0", 0, 50, code=bytes(16), handlers=b"h")).session
+    driver.apply(
+        Claim(silent, run_of(700), grace_ms=9000), Claim(silent, run_of(701), lease=lease, grace_ms=9000)
+    )
+    driver.pass_ms(50)
     driver.do(PutLimit("queue:mail", Limit(running=2)))
     session = driver.join("n3")
     # One of them must wait.

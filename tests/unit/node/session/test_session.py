@@ -92,6 +92,8 @@ def keeper(replica: Replica) -> SessionKeeper:
         on_joined=lambda _session, _incarnation: None,
         on_lease=lambda _: None,
         on_fenced=lambda: None,
+        on_closed=lambda: None,
+        spawn=asyncio.ensure_future,
     )
     session.session = 7
     return session
@@ -147,7 +149,13 @@ async def test_a_node_that_stops_takes_no_partitions_again_if_its_session_lapses
     beating.cancel()
 
 
-# --- a cluster was put back from a backup, and its former nodes come back ---------------------------------------
+async def test_a_gap_in_the_lease_is_noticed_also_if_the_renewal_comes_before_the_timer() -> None:
+    session, calls = keeper(Replica()), []
+    session._on_fenced, session._on_joined = lambda: calls.append("ended"), lambda *_: calls.append("began")
+    for now_ms in (1, 2_000, 60_000):
+        session._clock.lease_ms = lambda now_ms=now_ms: now_ms
+        session._confirmed(now_ms)
+    assert calls == ["began", "ended", "began"]
 
 
 # --- who reads which partition ----------------------------------------------------------------------------------

@@ -1,0 +1,94 @@
+"""How a session or a remote worker's lease ends. docs/internals/pauses.md has the argument.
+
+    live --silent for its timeout--> absent --no claim is left, or it is known to be dead--> closed
+         <--------heard again-------
+
+An absent holder gets no claims and owns no partitions. Each of its claims stays open until the grace that the claim
+carries is over, because its task may still run. Before version 7 no claim has a grace, so nobody is ever absent.
+"""
+
+from __future__ import annotations
+
+from oncekeeper.dedup.claims import OpenClaim
+from oncekeeper.raft.ledger.commands import Abandon, Done, Gone, LeaseClosed, ReachChanged, SessionClosed
+from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, Session, WorkerLease
+from oncekeeper.raft.ledger.suspects import open_claims, suspect_claim
+from oncekeeper.raft.ledger.worker_codes import forget_codes
+
+GRACES_SINCE = 7
+"""The first version of the ledger in which claims have a grace."""
+DRIFT_PARTS = 50
+"""The holder's clock may be slower than the leader's by one part in so many."""
+
+Holder = Session | WorkerLease
+
+
+def deadline_ms(holder: Holder, claim: OpenClaim) -> int:
+    """Returns the ledger time at which the claim of an absent holder becomes a suspect."""
+    return claim.grace_ms and holder.expires_ms + claim.grace_ms + claim.grace_ms // DRIFT_PARTS
+
+
+def absent_named(state: LedgerState, name: str) -> Holder | None:
+    return next((holder for holder in state.absent.values() if holder.node == name), None)
+
+
+def lose(state: LedgerState, holder: Holder) -> None:
+    """Takes the right to start from a silent holder, and puts the claims in doubt whose grace is over."""
+    claims = open_claims(state, holder.session)
+    over = [(ids, claim) for ids, claim in claims if deadline_ms(holder, claim) <= state.now_ms]
+    if len(over) == len(claims):
+        close(state, holder, "lapsed")
+        return
+    if holder.session not in state.absent:
+        _unlist(state, holder)
+        state.absent[holder.session] = holder
+        state.events.append(ReachChanged(holder.session, holder.node, holder.incarnation, is_absent=True))
+    for ids, claim in over:
+        suspect_claim(state, holder, ids, claim, "lapsed")
+
+
+def lose_silent(state: LedgerState) -> None:
+    """Call it when ledger time has moved."""
+    live: list[Holder] = [*state.sessions.values(), *state.leases.values()]
+    silent = [holder for holder in live if holder.expires_ms <= state.now_ms]
+    for holder in sorted([*state.absent.values(), *silent], key=lambda each: each.session):
+        lose(state, holder)
+
+
+def resume(state: LedgerState, holder: Holder) -> None:
+    """Makes an absent holder live again. The caller renews it."""
+    del state.absent[holder.session]
+    if isinstance(holder, Session):
+        state.sessions[holder.session], state.session_of[holder.node] = holder, holder.session
+    else:
+        state.leases[holder.session], state.lease_of[holder.node] = holder, holder.session
+    state.events.append(ReachChanged(holder.session, holder.node, holder.incarnation, is_absent=False))
+
+
+def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
+    if (holder := state.absent.get(command.session)) is None:
+        return Gone(command.session)
+    close(state, holder, "lapsed")
+    return Done()
+
+
+def close(state: LedgerState, holder: Holder, why: str) -> None:
+    """Closes a holder that runs nothing any more. Its open claims become suspects."""
+    if state.absent.pop(holder.session, None) is None:
+        _unlist(state, holder)
+    closed = SessionClosed if isinstance(holder, Session) else LeaseClosed
+    state.events.append(closed(holder.session, holder.node, holder.incarnation, why))
+    for ids, claim in open_claims(state, holder.session):
+        suspect_claim(state, holder, ids, claim, why)
+    if left := state.open.pop(holder.session).count:
+        raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
+    if isinstance(holder, WorkerLease) and len(state.codes) > 1:
+        forget_codes(state)
+
+
+def _unlist(state: LedgerState, holder: Holder) -> None:
+    if isinstance(holder, Session):
+        del state.sessions[holder.session], state.session_of[holder.node]
+        state.heard.pop(holder.session, None)
+    else:
+        del state.leases[holder.session], state.lease_of[holder.node]

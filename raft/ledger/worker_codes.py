@@ -1,0 +1,30 @@
+"""The handlers that remote workers have declared.
+
+Nodes without an application learn the handlers from the workers' *codes*. The last code stays when its workers have
+gone, so that a cluster without workers still takes tasks and fires schedules.
+"""
+
+from __future__ import annotations
+
+from oncekeeper.raft.ledger.commands import Enlist
+from oncekeeper.raft.ledger.state import LedgerState, WorkerCode, check_number, reject
+
+CODES_MAX = 64
+CODE_BYTES_MAX = 1 << 20
+
+
+def new_code(state: LedgerState, command: Enlist) -> WorkerCode:
+    check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
+    if len({lease.code for lease in state.leases.values()}) >= CODES_MAX:
+        reject(f"code: the live workers run {CODES_MAX} different versions, as many as there may be")
+    return WorkerCode(command.handlers, command.scope, state.leases_given + 1)
+
+
+def forget_codes(state: LedgerState) -> None:
+    """Forgets each code without a worker, if another code may declare all the handlers that it does."""
+    used = {lease.code for lease in state.all_leases()}
+    for digest in sorted(state.codes.keys() - used, key=lambda each: state.codes[each].rank):
+        scope = set(state.codes[digest].scope)
+        others = (set(code.scope) for each, code in state.codes.items() if each != digest)
+        if len(state.codes) > CODES_MAX or any(not other or (scope and scope <= other) for other in others):
+            del state.codes[digest]
