@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from oncekeeper.chaos.scenarios import contention, crashes, disks, handlers, network, strangers
+from oncekeeper.chaos.scenarios import contention, crashes, disks, handlers, network, pauses, strangers
 from oncekeeper.chaos.scenarios.run import Scenario
 
 
@@ -15,7 +15,7 @@ def scenarios_in(*modules: ModuleType) -> list[Scenario]:
 CATALOG: dict[str, Scenario] = {
     each.name: each
     for each in sorted(
-        (*scenarios_in(network, crashes, disks, handlers, contention), *strangers.CROWDS),
+        (*scenarios_in(network, crashes, disks, handlers, contention, pauses), *strangers.CROWDS),
         key=lambda one: one.number,
     )
 }

@@ -22,7 +22,7 @@ USUAL_LEASES = {"session_timeout_ms": 4000, "heartbeat_ms": 1000, "fence_margin_
 FAR_BEHIND = {"journal_entries_max": 200}
 
 
-def _shimmed(stage: Stage, *nodes: str) -> dict[str, Shim]:
+def shimmed(stage: Stage, *nodes: str) -> dict[str, Shim]:
     """Restarts these nodes with the library for clock and disk faults (chaos/harness/shim.py). No fault is on
     yet."""
     shims = {}
@@ -40,7 +40,7 @@ def _shimmed(stage: Stage, *nodes: str) -> dict[str, Shim]:
 def clocks_jump(stage: Stage) -> None:
     """One node's clock is an hour ahead, and one an hour behind. Then the clocks of all nodes jump to and fro."""
     names = stage.nodes.names
-    shims = _shimmed(stage, *names)
+    shims = shimmed(stage, *names)
 
     def bend(offsets_ns: list[int]) -> None:
         for shim, offset_ns in zip(shims.values(), offsets_ns, strict=True):
@@ -100,7 +100,7 @@ def disk_full(stage: Stage) -> None:
 def disk_slow(stage: Stage) -> None:
     nodes = stage.nodes
     node = nodes.leader()
-    (shim,) = _shimmed(stage, node).values()
+    (shim,) = shimmed(stage, node).values()
     with stage.during(Fault("slow fsync", (node,), lambda: shim.tell(sync_ms=400), shim.tell)):
         stage.flow(20, 60.0)
         stage.hold(3.0)
@@ -135,7 +135,7 @@ def disks_slow(stage: Stage) -> None:
 def disk_fails(stage: Stage) -> None:
     nodes = stage.nodes
     node = nodes.leader()
-    (shim,) = _shimmed(stage, node).values()
+    (shim,) = shimmed(stage, node).values()
 
     def heal() -> None:
         shim.tell()

@@ -101,5 +101,25 @@ def hasty_reckon(n: int = 0) -> None:
     act()
 
 
-for _handler in (write, reckon, drift, patient, hasty, hasty_reckon):
+def last() -> None:
+    """Makes a file, and takes effect when the scenario has deleted it."""
+    task = current_task()
+    sink.append(START, task.id_text, task.fence)
+    (mark := home / f"lasts-{task.id_text}").touch()
+    while task.attempt == 1 and mark.exists():
+        time.sleep(0.1)
+    sink.append(EFFECT, task.id_text, task.fence)
+
+
+@app.task(on_doubt="hold", ttr="15m")
+def lasting(n: int = 0) -> None:
+    last()
+
+
+@app.task(on_doubt="check", ttr="15m")
+def lasting_checked(n: int = 0) -> None:
+    last()
+
+
+for _handler in (lasting_checked, write, reckon, drift, patient, hasty, hasty_reckon):
     _handler.check(has_acted)

@@ -51,6 +51,7 @@ class Load:
         """How long the slowest submit took, also if it failed."""
 
     def start(self) -> None:
+        self._end.clear()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 

@@ -28,6 +28,7 @@ EACH_KIND = [
 ]
 RUNS = [
     in_a_row("one-of-each-kind", EACH_KIND),
+    *chosen("short-pauses"),
     pytest.param(in_a_row("links-disks-and-handlers", OTHERS), marks=pytest.mark.nightly),
     pytest.param(in_a_row("crashes", CRASHES), marks=pytest.mark.nightly),
 ]

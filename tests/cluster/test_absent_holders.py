@@ -1,0 +1,80 @@
+"""Remote workers and nodes that are silent for longer than their lease, while their tasks run on."""
+
+import signal
+
+import pytest
+
+from oncekeeper.chaos.harness.waiting import eventually
+from oncekeeper.cli.program import run
+from oncekeeper.errors import ClusterUnreachable
+from tests.support.faulted_cluster import APP, faulted_cluster
+
+pytestmark = pytest.mark.nightly
+
+
+def absent(cluster, node="n1"):
+    def found():
+        return (cluster.nodes.ask(node, "/v1/status", 20) or {}).get("absent")
+
+    return eventually("somebody is absent", found)[0]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    times = {"worker_lease_ms": 6_000, "grace_ms": 1_000, "grace_ms_max": 600_000}
+    with faulted_cluster(tmp_path_factory.mktemp("absent"), nodes=1, **times) as made:
+        made.start_nodes()
+        yield made
+
+
+def test_a_worker_that_is_back_after_a_grace_finishes_its_hold_task_and_testifies_of_the_other(shared):
+    shared.start_worker("sleeper")
+    shared.start_gated([1], "unchecked")
+    shared.start_gated([2])
+    shared.workers.signal("sleeper", signal.SIGSTOP)
+    try:
+        shared.open([2])
+        eventually("the shorter grace is over", lambda: shared.task(2)["state"] == "suspect")
+        assert (absent(shared)["tasks"], shared.task(1)["state"]) == (1, "running")
+    finally:
+        shared.workers.signal("sleeper", signal.SIGCONT)
+    eventually("it is executed", lambda: shared.task(2)["state"] == "executed")
+    shared.open([1])
+    shared.all_once([1, 2])
+    assert (shared.noted("start", [1, 2]), shared.doubted([1, 2])) == ([1, 2], [2])
+    assert shared.workers.stop("sleeper") == [0]
+
+
+def test_a_person_ends_the_wait_for_a_dead_worker(shared, capsys):
+    def command(*words):
+        return run([*words, "--cluster", str(shared.home / "data")])
+
+    shared.start_worker("dead")
+    shared.start_gated([3], "unchecked")
+    assert command("node", "lost", "n1") == 1
+    assert "is no node or remote worker that is out of reach" in capsys.readouterr().err
+    shared.workers.kill("dead")
+    assert command("node", "lost", absent(shared)["name"]) == 0
+    assert "1 task is in doubt now" in capsys.readouterr().out
+    ruling = {"ids": [shared.handles[3].id], "verdict": "not_executed"}
+    shared.nodes.client.request("POST", "/v1/suspects/rule", body=ruling)
+    shared.open([3])
+    shared.start_worker("next")
+    shared.all_once([3])
+
+
+def test_a_task_that_is_cancelled_while_its_node_is_absent_stops_when_the_node_is_back(tmp_path):
+    with faulted_cluster(tmp_path, APP, grace_ms=600_000, grace_ms_max=600_000) as cluster:
+        cluster.start_nodes()
+        cluster.start_gated([1])
+        holder = next(each["node"] for each in cluster.nodes.status()["nodes"] if each["running"])
+        other = min(set(cluster.nodes.names) - {holder})
+        cluster.nodes.signal(holder, signal.SIGSTOP)
+        try:
+            assert absent(cluster, other)["name"] == holder
+            with pytest.raises(ClusterUnreachable, match="may not be stopped yet"):
+                cluster.handles[1].cancel(running=True)
+        finally:
+            cluster.nodes.signal(holder, signal.SIGCONT)
+        eventually("it is cancelled", lambda: cluster.task(1)["state"] == "cancelled")
+        assert (cluster.effects([1]), cluster.overlaps()) == ({1: []}, [])
