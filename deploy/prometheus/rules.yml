@@ -51,7 +51,7 @@ groups:
         expr: sum by (cluster, node) (increase(oncekeeper_fenced_total[30m])) > 2.5
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} keeps losing its lease, and kills its work each time"
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} keeps losing its lease, and starts no tasks meanwhile"
           runbook: docs/operate/runbook.md#a-slow-or-overloaded-node
       - alert: OncekeeperSlowDisk
         expr: |

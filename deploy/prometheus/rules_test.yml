@@ -62,7 +62,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node: n1}
             exp_annotations:
-              summary: "c: n1 keeps losing its lease, and kills its work each time"
+              summary: "c: n1 keeps losing its lease, and starts no tasks meanwhile"
               runbook: docs/operate/runbook.md#a-slow-or-overloaded-node
       - eval_time: 20m
         alertname: OncekeeperSlowDisk
