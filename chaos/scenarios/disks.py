@@ -116,7 +116,7 @@ def disk_slow(stage: Stage) -> None:
 )
 def disks_slow(stage: Stage) -> None:
     names = stage.nodes.names
-    shims = _shimmed(stage, *names)
+    shims = shimmed(stage, *names)
 
     def slow_down(sync_ms: int = 0) -> None:
         for shim in shims.values():
