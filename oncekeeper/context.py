@@ -74,6 +74,10 @@ class TaskHost:
         self.results = results
         self.steward: Steward | None = None
         """None: extend() and progress() do nothing."""
+        self.in_new_context: Callable[[Callable[[], Any]], Any] = lambda function: function()
+        """Calls a function in a context such as each task begins with."""
+        self.at_thread_stop: Callable[[], None] = lambda: None
+        """Calls the application's ``thread_stop`` hooks."""
         self.cluster_of_marks = ""
         """Set by a cluster in memory. All of them give out the same ids, and tests may share a database."""
         self.stoppers: dict[int, Callable[[], None]] = {}
@@ -127,6 +131,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
     has_raised: bool = False
     owned: Any = None
     """The OwnedTasks (oncekeeper/submits/owned.py)."""
+    found: Any = False
+    """True or a Found, as soon as a check has answered so. Storing what follows from that may still fail."""
 
 
 ATTEMPT = "_attempt"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import Token
 from functools import cached_property, wraps
@@ -26,12 +26,13 @@ from oncekeeper.errors import (
     InDoubt,
     InvalidHandler,
     InvalidTask,
-    ResultLost,
     SecondTransaction,
     TimeIsUp,
     UnencodableResult,
 )
 from oncekeeper.message.envelope import BODY_BYTES_MAX, PRIORITY_MAX, TTR_MS_MAX
+from oncekeeper.raised.error_rule import ErrorRule, Exceptions
+from oncekeeper.raised.reading import single
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check, check_overlap
 from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms, size_bytes
@@ -43,9 +44,8 @@ KINDS, LENGTHS, POLICIES = get_args(Kind), get_args(Length), get_args(Policy)
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
 MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 16 * 1000**2, 1024 * 1000**3
+ABSENT_AFTER_MS_MAX = 3_600_000
 _DAY_MS = 86_400_000
-
-Exceptions = type[BaseException] | tuple[type[BaseException], ...]
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -74,8 +74,8 @@ class CheckStrategy(Protocol):
         """Returns whether the task took effect, or None if that is unknown now. It may be async. ``arguments``: by
         name.
 
-        The process that ran the task has ended. After False the task runs again, so return False only if the effect
-        can no longer appear later.
+        The handler has raised, or its process has ended. After False the task runs again, so return False only if
+        the effect can no longer appear later.
         """
         ...
 
@@ -90,6 +90,8 @@ class Defaults(TypedDict, total=False):
     retry_delay_max: Duration | None
     retry_on: Exceptions | None
     give_up_on: Exceptions | None
+    doubt_on: Exceptions | Literal["no_answer"] | None
+    absent_after: Duration | None
     on_doubt: Policy | CheckStrategy | None
     queue: str | None
     keep_types: bool | None
@@ -139,6 +141,8 @@ class Handler:
         retry_delay_max: Duration | None = None,
         retry_on: Exceptions = (),
         give_up_on: Exceptions = (),
+        doubt_on: Exceptions | str = (),
+        absent_after: Duration = 10,
         on_doubt: str | CheckStrategy = "hold",
         queue: str = "default",
         schedule: str | Every | None = None,
@@ -181,8 +185,8 @@ class Handler:
             "retry_delay_max", retry_delay_max, self.retry_delay_ms, 30 * _DAY_MS
         )
         self.expires_ms = 0 if expires is None else _duration_ms("expires", expires, 1, 366 * _DAY_MS)
-        self._retry_on = _exceptions("retry_on", retry_on)
-        self._give_up_on = _exceptions("give_up_on", give_up_on)
+        absent_after_ms = _duration_ms("absent_after", absent_after, 0, ABSENT_AFTER_MS_MAX)
+        self.errors = ErrorRule(name, retry_on, give_up_on, doubt_on, absent_after_ms)
         self.queue = queue
         self.schedule, self.tz, self.catch_up = _schedule(schedule, tz, catch_up)
         self.overlap = check_overlap(overlap, catch_up)
@@ -394,9 +398,12 @@ class Handler:
             else:
                 return None
             answer = _finished(answer, wait)
+            attempt = context.attempt_of(task)
+            attempt.found = answer is True or isinstance(answer, Found)
             # The function of checks.sql(result=...) is async, too, if it reads by an AsyncEngine.
             result = _finished(answer.result, wait) if isinstance(answer, Found) else None
         if isinstance(answer, Found):
+            attempt.found = Found(result)
             self.keep(task, result)
             return True
         if answer is not None and not isinstance(answer, bool):
@@ -414,17 +421,13 @@ class Handler:
             return ""  # the worker gets the same error, and notes it in the task's history
         return host.results.keep(task, text)
 
-    def is_final(self, error: BaseException) -> bool:
-        """Whether a task that raised ``error`` is not tried again, however many tries are left."""
-        if isinstance(error, (Retry, GiveUp)):
-            return isinstance(error, GiveUp)
-        # An asyncio.TaskGroup raises the errors of its tasks in a group.
-        errors = [each for each in single(error) if not isinstance(each, Retry)]
-        if any(isinstance(each, self._give_up_on) for each in errors):
-            return True
-        if self._retry_on:
-            return not all(isinstance(each, self._retry_on) for each in errors)
-        return any(isinstance(each, ResultLost) and each._is_for_good for each in errors)
+    @property
+    def is_checked_after_errors(self) -> bool:
+        """Whether workers ask its check when it has raised. A strategy with ``judges_errors`` needs no such call:
+        ``checks.sql``, for example, sees the commit, and its mark prevents a second one."""
+        if self.strategy is not None:
+            return not getattr(self.strategy, "judges_errors", False)
+        return self.on_doubt == "check" and self.check_function is not None
 
     def encode_result(self, value: object) -> bytes:
         """Returns the JSON text of the handler's result. Raises UnencodableResult if it has no JSON form, or is too
@@ -493,15 +496,6 @@ def _finished(value: object, wait: Callable[[Coroutine[Any, Any, Any]], Any] | N
     return wait(value)
 
 
-def single(error: BaseException) -> Iterator[BaseException]:
-    """Yields the errors in a group, such as an asyncio.TaskGroup raises, or the error itself."""
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from single(each)
-    else:
-        yield error
-
-
 def decisive(group: BaseException) -> BaseException:
     """Returns the error in a group that says how the task ended, or else the group.
 
@@ -512,14 +506,6 @@ def decisive(group: BaseException) -> BaseException:
             if isinstance(error, kind):
                 return error
     return errors[0] if all(isinstance(error, Retry) for error in errors) else group
-
-
-def _exceptions(field: str, given: Exceptions) -> tuple[type[BaseException], ...]:
-    classes = given if isinstance(given, tuple) else (given,)
-    for each in classes:
-        if not (isinstance(each, type) and issubclass(each, BaseException)):
-            raise ValueError(f"{field}={each!r} must be an exception class, or a tuple of such classes")
-    return classes
 
 
 def _one_of(field: str, value: object, allowed: tuple[str, ...]) -> None:

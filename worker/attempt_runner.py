@@ -33,10 +33,11 @@ from oncekeeper.errors import (
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import at_fork
 from oncekeeper.log.port import TaskResult
+from oncekeeper.raised.reading import one_line
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned import OwnedTasks, named
 from oncekeeper.submits.owned_writes import OUTAGE_S
-from oncekeeper.worker.failures import add_remark, ended_by, one_line
+from oncekeeper.worker.failures import add_remark, ended_by
 from oncekeeper.worker.forks import forked
 from oncekeeper.worker.held_results import AwaitedResults, HeldResult, not_stored
 from oncekeeper.worker.messages import Ended
@@ -177,17 +178,25 @@ class AttemptRunner:
 
         return partial(self._check, task, arguments, wait)
 
-    def check(self, task: CurrentTask, arguments: Any, wait: Callable[..., Any] | None = None) -> bool | None:
+    def check(
+        self,
+        task: CurrentTask,
+        arguments: Any,
+        wait: Callable[..., Any] | None = None,
+        after_error: bool = False,
+    ) -> bool | None:
         """Stores what the handler had submitted if the check answers True. The check may submit tasks itself; then
         these are stored instead. If the log knows that the handler has returned, only the check's ``Found``
-        matters."""
+        matters.
+
+        ``after_error``: the handler has just raised in this process, so a later call may still answer True."""
         task.__dict__[CALL] = self._by_name, arguments
         if not hosts:
             return self._check(task, arguments, wait)
         attempt, results = _attach(task, Holding.NONE), hosts[-1].results
         if self._holding is Holding.NONE:
             return self._check(task, arguments, wait)
-        has_returned = results.has_returned(task)
+        has_returned = not after_error and results.has_returned(task)
         if has_returned and not self._handler.keep_result:
             return True
         attempt.holding, attempt.phase = Holding.HELD, Phase.RUNNING
@@ -207,7 +216,7 @@ class AttemptRunner:
                 owned.store()
         elif answer:
             results.store_noted(task, task.fence)
-        elif answer is False:
+        elif answer is False and not after_error:
             results.erase_noted(task)
         return answer
 
@@ -281,7 +290,7 @@ class AttemptRunner:
             _log.error("%s", note, exc_info=error)
             return Noted(NO_RESULT, note)
         if dropped:
-            _tell_dropped(error, named(dropped))
+            _tell_dropped(error, named(dropped), self._handler)
         return None
 
     def _ends_here(self, task: CurrentTask, owned: OwnedTasks, error: BaseException) -> bool:
@@ -291,7 +300,7 @@ class AttemptRunner:
         a handler that asks for it is tried again after its commit."""
         if issubclass(type(error), (Interruption, asyncio.CancelledError, SecondTransaction)):
             return False
-        ended = ended_by(error, self._handler.is_final)
+        ended = ended_by(error, self._handler.errors.is_final)
         if ended is not Ended.RAISED:
             return ended is Ended.INVALID
         is_wanted = issubclass(type(error), Retry)
@@ -351,7 +360,7 @@ def _tell_check_error(error: Exception, outcome: str) -> None:
     _log.warning("its check raised, so %s: %s", outcome, one_line(error), exc_info=error)
 
 
-def _tell_dropped(error: BaseException, tasks: str) -> None:
+def _tell_dropped(error: BaseException, tasks: str, handler: Handler) -> None:
     if issubclass(type(error), (TimeIsUp, asyncio.CancelledError)):
         _log.warning(
             "it was stopped after it had submitted %s. These start only when it has returned, so it must not wait "
@@ -361,7 +370,10 @@ def _tell_dropped(error: BaseException, tasks: str) -> None:
     elif not issubclass(type(error), InDoubt):
         # No advice on how to keep them: they may follow up on an effect that never happened.
         remark = f"dropped {tasks} that it had submitted, because they exist only if it succeeds"
-        _log.warning("it raised, which %s", remark)
+        if not (
+            handler.is_checked_after_errors and handler.errors.leaves_open(error)
+        ):  # it may still succeed
+            _log.warning("it raised, which %s", remark)
         add_remark(error, f"That {remark}")
 
 

@@ -20,9 +20,10 @@ from types import SimpleNamespace
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted
 from oncekeeper.host.systems import BOOT_CLOCK, IS_LINUX
+from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.causes import Cause
-from oncekeeper.worker.failures import MARKS, failure_of, one_line
+from oncekeeper.worker.failures import MARKS, failure_of
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import REPORT_BYTES_MAX, Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields

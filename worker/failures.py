@@ -3,8 +3,9 @@
 An exception is an object of the application, so reading any of its attributes may raise. The functions here guard
 against that, and never raise.
 
-By raising, a handler says that the task had no effect. But some errors can strike at any line, also after the
-effect, and the worker itself causes them: TimeIsUp, and a lack of memory or threads. Such a task is in doubt.
+An error that arrives here says that the task had no effect: its check was asked (worker/error_checks.py). But
+some errors can strike at any line, also after the effect, and the worker itself causes them: TimeIsUp, and a lack
+of memory or threads. Such a task is in doubt.
 """
 
 from __future__ import annotations
@@ -12,18 +13,18 @@ from __future__ import annotations
 import errno
 import os
 import traceback
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, NoReturn
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
 
 from oncekeeper import handlers
 from oncekeeper.errors import (
     AlreadyExecuted,
     InDoubt,
     InvalidHandler,
-    InvalidTask,
     SecondTransaction,
     TimeIsUp,
 )
+from oncekeeper.raised.reading import chain, encodable, field_of, is_a, one_line, text_of
 from oncekeeper.retries import AFTER_MS_MAX, GiveUp, Retry
 from oncekeeper.text.cutting import cut, cut_start
 from oncekeeper.worker.causes import Cause, cause_of, cause_of_text
@@ -57,8 +58,8 @@ class Failure(NamedTuple):
 
 
 def failure_of(error: BaseException, is_final: Callable[[BaseException], bool], body: bytes) -> Failure:
-    """Returns how the task with this body ended. ``is_final``: as ``Handler.is_final``."""
-    if _is(error, AlreadyExecuted):
+    """Returns how the task with this body ended. ``is_final``: as ``ErrorRule.is_final``."""
+    if is_a(error, AlreadyExecuted):
         return Failure(Ended.DONE)
     line = one_line(error)
     try:
@@ -80,11 +81,11 @@ def leave(error: BaseException) -> NoReturn:
 
 def add_remark(error: BaseException, remark: str) -> None:
     """Lets ``failure_of`` add a sentence to the error's line. The sentence does not change the cause."""
-    _field(BaseException, "__dict__", error)[_REMARK] = remark
+    field_of(BaseException, "__dict__", error)[_REMARK] = remark
 
 
 def _with_remark(error: BaseException, line: str) -> str:
-    remark = _field(BaseException, "__dict__", error).pop(_REMARK, "")
+    remark = field_of(BaseException, "__dict__", error).pop(_REMARK, "")
     if not remark:
         return line
     room = max(_TOLD_CHARS - len(remark) - 2, _TOLD_CHARS // 3)  # the traceback has the whole text
@@ -93,14 +94,14 @@ def _with_remark(error: BaseException, line: str) -> str:
 
 
 def ended_by(error: BaseException, is_final: Callable[[BaseException], bool]) -> Ended:
-    if _is(error, InDoubt):
+    if is_a(error, InDoubt):
         return Ended.CRASHED  # the task is in doubt, although the process has not crashed
     # The handler itself is wrong, so another try would end in the same way. Part of its effect may have been
     # committed.
-    if _is(error, SecondTransaction, InvalidHandler):
+    if is_a(error, SecondTransaction, InvalidHandler):
         return Ended.INVALID
     # Libraries wrap a MemoryError in errors of their own. So only Retry and GiveUp say that there was no effect.
-    if not _is(error, Retry, GiveUp) and any(map(_is_shortage, _chain(error))):
+    if not is_a(error, Retry, GiveUp) and is_by_shortage(error):
         return Ended.CRASHED
     try:
         return Ended.INVALID if is_final(error) else Ended.RAISED
@@ -108,26 +109,15 @@ def ended_by(error: BaseException, is_final: Callable[[BaseException], bool]) ->
         return Ended.RAISED
 
 
+def is_by_shortage(error: BaseException) -> bool:
+    return any(map(_is_shortage, chain(error)))
+
+
 def _is_shortage(error: BaseException) -> bool:
-    if _is(error, OSError):
-        number = _field(OSError, "errno", error)
+    if is_a(error, OSError):
+        number = field_of(OSError, "errno", error)
         return type(number) is int and number == errno.ENOMEM
-    return _is(error, MemoryError) or (type(error) is RuntimeError and _text(error) == _NO_THREAD)
-
-
-def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yields the error and all errors that led to it, including those that ``raise ... from None`` hides."""
-    seen: set[int] = set()
-    waiting: list[BaseException | None] = [error]
-    while waiting:
-        each = waiting.pop()
-        if each is None or id(each) in seen:
-            continue
-        seen.add(id(each))
-        yield each
-        waiting += (_field(BaseException, "__cause__", each), _field(BaseException, "__context__", each))
-        if _is(each, BaseExceptionGroup):
-            waiting += _field(BaseExceptionGroup, "exceptions", each)
+    return is_a(error, MemoryError) or (type(error) is RuntimeError and text_of(error) == _NO_THREAD)
 
 
 def is_by_interruption(error: BaseException) -> bool:
@@ -140,13 +130,16 @@ def is_by_interruption(error: BaseException) -> bool:
     seen: set[int] = set()
     each: BaseException | None = error
     while each is not None and id(each) not in seen:
-        if _is(each, BaseExceptionGroup):  # of a handler that runs an event loop of its own
-            return any(_is(inner, TimeIsUp) for inner in _chain(each))
-        if _is(each, TimeIsUp):
+        if is_a(each, BaseExceptionGroup):  # of a handler that runs an event loop of its own
+            return any(is_a(inner, TimeIsUp) for inner in chain(each))
+        if is_a(each, TimeIsUp):
             return True
-        cause, context = _field(BaseException, "__cause__", each), _field(BaseException, "__context__", each)
-        is_declared = _field(BaseException, "__suppress_context__", each) and _is(context, TimeIsUp)
-        if is_declared or _is(each, AlreadyExecuted):
+        cause, context = (
+            field_of(BaseException, "__cause__", each),
+            field_of(BaseException, "__context__", each),
+        )
+        is_declared = field_of(BaseException, "__suppress_context__", each) and is_a(context, TimeIsUp)
+        if is_declared or is_a(each, AlreadyExecuted):
             return False
         seen.add(id(each))
         each = context if cause is None else cause
@@ -154,7 +147,7 @@ def is_by_interruption(error: BaseException) -> bool:
 
 
 def _again_ms(error: BaseException) -> int:
-    if not _is(error, Retry):
+    if not is_a(error, Retry):
         return 0
     try:
         after_ms = error.after_ms  # type: ignore[attr-defined]
@@ -163,25 +156,9 @@ def _again_ms(error: BaseException) -> int:
         return 0
 
 
-def one_line(error: BaseException) -> str:
-    """Returns the error as one short line, ``ValueError: its text``. An InvalidTask is our own,
-    and needs no type name."""
-    text, name = _text(error), _field(type, "__name__", type(error))
-    if _is(error, InvalidTask):
-        return cut(text, ERROR_CHARS_MAX)
-    return cut(f"{name}: {text}" if text else str(name), ERROR_CHARS_MAX)
-
-
-def _text(error: BaseException) -> str:
-    try:
-        return _encodable(" ".join(str(error).split()))
-    except BaseException:  # noqa: BLE001 - the __str__ of a user's error may fail; then only its type is shown
-        return "(its text cannot be had)"
-
-
 def short_trace(error: BaseException) -> str:
     """The last frames of a traceback, without the worker's own."""
-    tb = _field(BaseException, "__traceback__", error)
+    tb = field_of(BaseException, "__traceback__", error)
     while tb is not None and tb.tb_next is not None and tb.tb_frame.f_code.co_filename.startswith(_OURS):
         tb = tb.tb_next
     try:
@@ -189,21 +166,5 @@ def short_trace(error: BaseException) -> str:
     except BaseException:  # noqa: BLE001 - it reads attributes of the error; the frames can be shown without them
         lines = [*traceback.format_tb(tb, limit=-TRACE_FRAMES), one_line(error)]
     # Without the first cut, a long text of the error would push out its frames and the path of its class.
-    text = _encodable("".join(cut(line, TRACE_CHARS_MAX // 2).removesuffix("\n") + "\n" for line in lines))
+    text = encodable("".join(cut(line, TRACE_CHARS_MAX // 2).removesuffix("\n") + "\n" for line in lines))
     return cut_start(text, TRACE_CHARS_MAX)
-
-
-def _encodable(text: str) -> str:
-    """Replaces characters that cannot be encoded as UTF-8 (lone surrogates),
-    because a report cannot contain them."""
-    return text.encode("utf-8", "backslashreplace").decode()
-
-
-def _is(error: object, *kinds: type) -> bool:
-    """Like ``isinstance``, but does not read the object's ``__class__``, which could raise."""
-    return issubclass(type(error), kinds)
-
-
-def _field(kind: type, name: str, of: object) -> Any:
-    """Reads a field that Python itself keeps, without running code of a subclass."""
-    return vars(kind)[name].__get__(of)

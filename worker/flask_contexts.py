@@ -24,28 +24,39 @@ def with_own_app_context(calls: Calls) -> Calls:
 
     Flask's extensions keep their state for each context: for example, Flask-SQLAlchemy keeps ``db.session`` there.
     With one context for all, tasks would commit and roll back each other's rows."""
+    if (new_context := _app_contexts()) is None:
+        return calls
+
+    async def run_async(task: CurrentTask, arguments: Any) -> Any:
+        with new_context():
+            return await calls.run(task, arguments)
+
+    run = run_async if calls.info.is_async else in_own_app_context(calls.run)
+    return replace(calls, run=run, check=in_own_app_context(calls.check))
+
+
+def in_own_app_context(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Does ``with_own_app_context`` for one function."""
+    if (new_context := _app_contexts()) is None:
+        return call
+
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        with new_context():
+            return call(*args, **kwargs)
+
+    return wrapped
+
+
+def _app_contexts() -> Callable[[], _AppContext] | None:
     flask = sys.modules.get("flask")
     if flask is None or not flask.has_app_context():
-        return calls
+        return None
     app, values = flask.current_app._get_current_object(), dict(vars(flask.g._get_current_object()))
     app.teardown_appcontext_funcs[:] = [
         each if isinstance(each, _Teardown) else _Teardown(app.ensure_sync(each))
         for each in app.teardown_appcontext_funcs
     ]
-
-    def inside(call: Callable[..., Any]) -> Callable[..., Any]:
-        def wrapped(*args: Any, **kwargs: Any) -> Any:
-            with _AppContext(app, values):
-                return call(*args, **kwargs)
-
-        return wrapped
-
-    async def run_async(task: CurrentTask, arguments: Any) -> Any:
-        with _AppContext(app, values):
-            return await calls.run(task, arguments)
-
-    run = run_async if calls.info.is_async else inside(calls.run)
-    return replace(calls, run=run, check=inside(calls.check))
+    return lambda: _AppContext(app, values)
 
 
 class _AppContext:

@@ -17,9 +17,10 @@ from oncekeeper.dedup.ids import MixedIds
 from oncekeeper.endpoint import Endpoint
 from oncekeeper.foreign import Embedded
 from oncekeeper.handlers import Handler, decisive
+from oncekeeper.raised.error_rule import ErrorRule
+from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.arguments_digest import digest_of
 from oncekeeper.worker.attempt_runner import NO_RESULT, AttemptRunner, Noted
-from oncekeeper.worker.failures import one_line
 from oncekeeper.worker.messages import HandlerInfo, Work
 from oncekeeper.worker.result_writer import ResultWriter
 
@@ -32,11 +33,14 @@ class Calls(msgspec.Struct, frozen=True):
     run: Callable[[CurrentTask, Any], Any]  # gets what decode returned; returns an awaitable if info.is_async
     check: Callable[..., bool | None]  # as Handler.check; blocks
     encode: Callable[[object], bytes]
-    is_final: Callable[[BaseException], bool]  # as Handler.is_final
+    is_final: Callable[[BaseException], bool]  # as ErrorRule.is_final
     check_waits: bool = True
     """Whether a task in doubt gets a check that may only run after this process has ended."""
     writer: ResultWriter | None = None
     """If set, ``run`` of a handler that is not async may return a HeldResult (worker/held_results.py)."""
+    errors: ErrorRule | None = None
+    """None: an error of ``run`` says by itself how the task ended. Otherwise see worker/error_checks.py."""
+    is_checked: bool = False  # as Handler.is_checked_after_errors
 
 
 def calls_of_app(app: App, writer: ResultWriter | None = None) -> dict[str, Calls]:
@@ -66,7 +70,23 @@ def calls_of(
     run, check = attempts.run_async if handler.is_async else attempts.for_plain(), attempts.check
     # An endpoint's task leaves nothing running in this process once its request is cancelled.
     check_waits = handler.on_doubt == "check" and not isinstance(code, Endpoint)
-    return Calls(info, decode, run, check, handler.encode_result, handler.is_final, check_waits, writer)
+    is_final, is_checked = partial(_is_final, handler), handler.is_checked_after_errors
+    errors = (
+        handler.errors if is_checked or (handler.errors.has_doubts and handler.strategy is None) else None
+    )
+    return Calls(
+        info, decode, run, check, handler.encode_result, is_final, check_waits, writer, errors, is_checked
+    )
+
+
+def _is_final(handler: Handler, error: BaseException) -> bool:
+    """Does ``ErrorRule.is_final``, and warns if the retry may repeat an effect that must not be repeated."""
+    if handler.errors.is_final(error):
+        return True
+    is_unchecked = handler.is_checked_after_errors and not handler.errors.leaves_open(error)
+    if handler.retries and (is_unchecked or handler.on_doubt in ("hold", "skip")):
+        handler.errors.warn_of_retry(error)
+    return False
 
 
 def _check_text(

@@ -24,8 +24,9 @@ from typing import Any, ClassVar
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import InDoubt
+from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
-from oncekeeper.worker.failures import Failure, failure_of, leave, one_line
+from oncekeeper.worker.failures import Failure, failure_of, leave
 from oncekeeper.worker.messages import Ended
 from oncekeeper.worker.result_writer import ResultWriter, Unstored
 from oncekeeper.worker.work_journal import State

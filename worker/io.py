@@ -30,8 +30,9 @@ from msgspec.structs import replace
 from oncekeeper.context import CurrentTask, running_task
 from oncekeeper.errors import InDoubt
 from oncekeeper.host.systems import BOOT_CLOCK, rss_bytes
+from oncekeeper.raised.reading import one_line
 from oncekeeper.worker.ends import Batch, End, reports_of
-from oncekeeper.worker.failures import MARKS, failure_of, leave, one_line
+from oncekeeper.worker.failures import MARKS, failure_of, leave
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.frames import Job
 from oncekeeper.worker.handlers import Calls, encode_result, task_fields

@@ -34,13 +34,15 @@ from oncekeeper.declarations.includes import import_trace
 from oncekeeper.declarations.limits import threads_of
 from oncekeeper.errors import ApplicationError
 from oncekeeper.loading import load_app
+from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.outbox_look import OutboxLook
 from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submits import inherited
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.cpu import CpuRunner
-from oncekeeper.worker.failures import leave, one_line, short_trace
-from oncekeeper.worker.flask_contexts import with_own_app_context
+from oncekeeper.worker.error_checks import with_error_checks
+from oncekeeper.worker.failures import leave, short_trace
+from oncekeeper.worker.flask_contexts import in_own_app_context, with_own_app_context
 from oncekeeper.worker.forks import (
     Threads,
     end_child,
@@ -349,8 +351,17 @@ def main(text: str) -> None:
     if app.outbox is not None and spec.kind == "io" and spec.has_outbox:  # in the workers that every node has
         threading.Thread(target=app.outbox.serve, args=(app.client,), name="outbox", daemon=True).start()
     context = task_context()
+    # In an I/O worker the loop is shared, so this hands the coroutine to the thread that runs it.
+    wait = loop.run_until_complete
+    handlers = {
+        name: with_error_checks(calls, partial(plain[name].check, wait=wait))
+        for name, calls in handlers.items()
+    }
     watch_forks(sock)
     with as_a_worker(results):
+        call = in_own_app_context(lambda function: function())
+        hosts[-1].in_new_context = lambda function: context.copy().run(call, function)
+        hosts[-1].at_thread_stop = lambda: context.copy().run(call_thread_stop_hooks, app.thread_stop_hooks)
         try:
             if spec.kind == "io":
                 look_at_outbox = app.outbox.look if app.outbox else None

@@ -28,10 +28,11 @@ import msgspec
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.host.systems import BOOT_CLOCK
+from oncekeeper.raised.reading import one_line
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.worker.attempt_runner import hosts
 from oncekeeper.worker.ends import Batch, End
-from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, leave, one_line
+from oncekeeper.worker.failures import MARKS, failure_of, is_by_interruption, leave
 from oncekeeper.worker.forks import end_child, forked
 from oncekeeper.worker.handlers import encode_result, task_fields
 from oncekeeper.worker.held_results import HeldResult, HeldResults

@@ -6,9 +6,10 @@ Each of these faults happens once:
 - A worker is killed before the database's commit: the charge has not happened.
 - A worker is killed after the commit, before it could report it: the charge has happened.
 - A worker is killed after it wrote a receipt: the receipt was sent.
+- The mail service sends a receipt only after the shop has stopped waiting: the handler raises TimeoutError.
 - The leader (the whole node) is killed when a third of the orders is charged.
 
-Each fault turns some tasks into suspects. The demo shows the evidence that settled them.
+Each kill turns some tasks into suspects. The demo shows the evidence that settled them.
 
 ``failover_ms`` is the time from the leader's death until a task was settled under the next leader. To measure it,
 the two other nodes are asked every few milliseconds. The time ends when one of them knows a leader of a later term,
@@ -177,6 +178,7 @@ class Demo:
             ("before-commit", orders[len(orders) // 5]),
             ("after-commit", orders[len(orders) * 3 // 5]),
             ("after-receipt", receipts[len(receipts) // 2]),
+            ("late-answer", receipts[-1]),
         ):
             set_trap(self._shop, f"{place}-{order['order_id']}")
         broker = self._trial.broker
@@ -189,6 +191,7 @@ class Demo:
             self._submit(client, "shop.send_receipt", receipts, _receipt_body)
             seconds = time.monotonic() - began
             self._say(f"submitted {len(at_once):,} orders and {len(receipts):,} receipts in {seconds:.1f} s")
+            self._say(f"the mail service will answer too late for order {receipts[-1]['order_id']}")
             with self._progress(len(orders)) as show:
                 self._until(api, lambda: charges_standing(self._shop) >= len(orders) // 3, show)
                 self._kill_leader(cluster, api, lambda: self._submit_spare(client, spare, 1))

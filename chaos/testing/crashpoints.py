@@ -11,11 +11,15 @@ places in between finds the exact place of the change.
 
 The check lies if it says True without an effect (the task would be lost), or False with an effect (the task would
 take effect twice). None is not a lie: the cluster asks again, and then a person.
+
+Last, the handler gets a TimeoutError right after its effect, as if the other service had answered too late. That
+finds a handler which tries again by itself, or says by ``Retry`` or ``retry_on`` that there was no effect.
 """
 
 from __future__ import annotations
 
 import inspect
+import itertools
 import os
 import time
 from collections import Counter
@@ -29,7 +33,7 @@ from msgspec.structs import replace
 from oncekeeper.chaos.testing.children import ChildEnd, HungChild, Notes, die, run_in_child, watch_engines
 from oncekeeper.chaos.testing.loops import beside_the_loop, call_as_a_worker
 from oncekeeper.chaos.testing.oracles import Oracle, OracleError, oracle_of
-from oncekeeper.chaos.testing.report import ONCE, CrashReport, Finding, lie_about
+from oncekeeper.chaos.testing.report import NONE, ONCE, CrashReport, Finding, lie_about
 from oncekeeper.chaos.testing.steps import END, START, OwnCode, Place, Walk, some_of
 from oncekeeper.chaos.testing.submits import (
     RETURNED,
@@ -44,10 +48,12 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.errors import AlreadyExecuted, Interruption, InvalidHandler
 from oncekeeper.handlers import Handler
 from oncekeeper.host.systems import IS_POSIX
+from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks
 from oncekeeper.submitter import Submitter
-from oncekeeper.worker.failures import one_line
+from oncekeeper.worker.failures import ended_by
 from oncekeeper.worker.handlers import calls_of
+from oncekeeper.worker.messages import Ended
 
 PLACES_MAX = 100
 HALVINGS_MAX = 100  # the most places that are tried between lines with different results
@@ -83,7 +89,8 @@ class CrashPoints:
         in_process: bool = False,
         fail: bool = True,
     ) -> CrashReport:
-        """Kills the handler of ``task`` at each place of a run, and asks its check each time.
+        """Kills the handler of ``task`` at each place of a run, and asks its check each time. Then lets it
+        get a TimeoutError right after its effect, which must not repeat the effect.
 
         ``arguments``: the handler's arguments by name, or a function that returns them for the run with a given
         number. ``setup`` is called before each run, and must undo the task's effect. Without ``setup`` each run
@@ -158,10 +165,13 @@ class _Walked:
         found = {number: self._crash_at(places, number) for number in chosen}
         while len(found) < len(chosen) + HALVINGS_MAX and (number := _unclear(found)) is not None:
             found[number] = self._crash_at(places, number)
+        findings = (untouched, *(found[number] for number in sorted(found)))
+        is_truthful = self._handler.on_doubt == "check" and not any(each.lie for each in findings)
         return CrashReport(
             handler=self._handler.name,
             check=_check_name(self._handler),
-            findings=(untouched, *(found[number] for number in sorted(found))),
+            findings=findings,
+            timeout=self._time_out(places, found) if is_truthful else None,
             walked=sum(not place.call for place in places),
             libraries=tuple(libraries),
         )
@@ -228,16 +238,8 @@ class _Walked:
         return Finding(place=place, effect=effect, submitted=submitted, answer=answer, error=error, lie=lie)
 
     def _run_until(self, place: Place, turn: int, values: Mapping[str, Any], task: CurrentTask) -> None:
-        passed: Counter[Place] = Counter()
-
-        def arrive(at: Place) -> None:
-            if at == place:
-                passed[at] += 1
-                if passed[at] == turn:
-                    self._die()
-
         def work(note: Callable[[object], None]) -> None:
-            self._run(task, values, arrive)
+            self._run(task, values, _at(place, turn, self._die))
             self._die()
 
         self._process(work, f"a run that is killed at {place.file}:{place.line}")
@@ -269,6 +271,41 @@ class _Walked:
         if has_check and "answered" not in said:
             return None, said.get("raised", last), ""
         return said.get("answered", False), "", "" if "ran" in said else f"run again, it failed: {last}"
+
+    # --- an error after the effect ----------------------------------------------------------------------------
+
+    def _time_out(self, places: list[Place], found: Mapping[int, Finding]) -> Finding:
+        """Raises in the handler at the first place with the effect, and does what the cluster would do."""
+        # The calls of an async handler may be those of its event loop, which must not get the error.
+        kinds = ("line",) if self._handler.is_async else ("line", "call", "before")
+        with_effect = (at for at, each in found.items() if each.effect == ONCE and each.place.kind in kinds)
+        number = min(with_effect, default=len(places) - 1)
+        place = places[number]
+        values, task = self._fresh()
+
+        def work(note: Callable[[object], None]) -> None:
+            try:
+                self._run(task, values, _at(place, places[: number + 1].count(place), _time_out))
+                if place == END:
+                    _time_out()
+            except Exception as error:  # noqa: BLE001 - it says what becomes of the task
+                ended = ended_by(error, self._handler.errors.is_final)
+                if not (self._calls.is_checked and self._handler.errors.leaves_open(error)):
+                    note(["ended", ended])  # otherwise the check decides, and it has told the truth
+
+        ended = dict(self._process(work, "a run that gets a TimeoutError").notes).get("ended")
+        lie = ""
+        if ended == Ended.RAISED:
+            again = replace(task, fence=task.fence + 1, attempt=task.attempt + 1)
+            self._process(lambda _: self._run(again, values, None), "a second run")
+        effect = self._oracle.effect(values)
+        self._take_outbox()
+        if effect not in (NONE, ONCE):
+            how = "Retry or retry_on lets it run again unchecked" if ended == Ended.RAISED else "it goes on"
+            lie = f"{how}, and then the effect stands: {effect}"
+        elif effect == ONCE and ended == Ended.INVALID and self._calls.is_checked:
+            lie = "it gives up unchecked, and becomes a dead letter although the effect stands"
+        return Finding(place=place, effect=effect, lie=lie)
 
     # --- processes --------------------------------------------------------------------------------------------
 
@@ -354,6 +391,16 @@ class _Walked:
             call_as_a_worker(task, self._calls, self._arguments(values), walk)
         except AlreadyExecuted:
             return  # the task is done, as it would be in a worker
+
+
+def _at(place: Place, turn: int, act: Callable[[], None]) -> Callable[[Place], None]:
+    """Returns a function for a Walk, which calls ``act`` when it gets to ``place`` for the ``turn``-th time."""
+    turns = itertools.count(1)
+    return lambda at: act() if at == place and next(turns) == turn else None
+
+
+def _time_out() -> None:
+    raise TimeoutError("the test lets the answer come too late")
 
 
 def _unclear(found: Mapping[int, Finding]) -> int | None:

@@ -110,8 +110,10 @@ def call_as_a_worker(
     return _task_context().run(loop.run, calls.run(task, arguments), walk)
 
 
-def check_as_a_worker(task: CurrentTask, calls: Calls, arguments: Any, loop: HandlerLoop) -> bool | None:
-    return _task_context().run(with_own_app_context(calls).check, task, arguments, wait=loop.run)
+def check_as_a_worker(
+    calls: Calls, loop: HandlerLoop, task: CurrentTask, arguments: Any, after_error: bool = False
+) -> bool | None:
+    return _task_context().run(with_own_app_context(calls).check, task, arguments, loop.run, after_error)
 
 
 def _on_its_own(function: Callable[[], T]) -> T:

@@ -26,9 +26,11 @@ from oncekeeper.node.session.assignment import owned_by
 from oncekeeper.node.session.testimony import testimonies
 from oncekeeper.raft.ledger.commands import Fact, Heartbeat, Join, Joined, Lapse, Testify, Testimony
 from oncekeeper.raft.ledger.versions import NEWEST
+from oncekeeper.raised.reading import one_line
 from oncekeeper.sql.witness import prepare_marks
-from oncekeeper.worker.failures import failure_of, one_line, short_trace
-from oncekeeper.worker.handlers import encode_result, task_fields
+from oncekeeper.worker.error_checks import after_error
+from oncekeeper.worker.failures import failure_of, short_trace
+from oncekeeper.worker.handlers import Calls, encode_result, task_fields
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
 
 SESSION_TIMEOUT_MS = 4_000
@@ -184,7 +186,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         task = replace(CurrentTask(task_id, *task_fields(work)), claimed_ms=claimed_ms)
         if checking:
             try:
-                return Part(at, 1, _CHECKED[check_as_a_worker(task, calls, arguments, self._loop)])
+                return Part(at, 1, _CHECKED[check_as_a_worker(calls, self._loop, task, arguments)])
             except _FAILURES as error:  # a check that raises cannot tell
                 return Part(at, 1, Ended.UNSURE, None, one_line(error), short_trace(error))
         self.world.started_ms[mark] = wall_ms()
@@ -192,7 +194,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         self.world.starts[task_id] += 1
         self._loop.begin_task()
         try:
-            value = self._crashes.run(task, calls, arguments, self._loop)
+            value = self._call(task, calls, arguments, work.bodies[at])
         except _FAILURES as error:
             ended, line, trace, cause, again_ms = failure_of(error, calls.is_final, work.bodies[at])
             self.marks[mark] = _FACTS[ended]
@@ -200,6 +202,15 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         self.marks[mark] = Fact.FINISHED
         text, dropped = encode_result(calls, value)
         return Part(at, 1, Ended.DONE, None if text is None else (text,), dropped)
+
+    def _call(self, task: CurrentTask, calls: Calls, arguments: object, body: bytes) -> object:
+        try:
+            return self._crashes.run(task, calls, arguments, self._loop)
+        except _FAILURES as error:
+            check = partial(check_as_a_worker, calls, self._loop)
+            if (noted := after_error(calls, task, body, error, check)) is None:
+                raise
+            return noted
 
     @property
     def looks(self) -> Iterator[int]:

@@ -63,16 +63,20 @@ class CrashReport(msgspec.Struct, frozen=True, kw_only=True):
     findings."""
     libraries: tuple[str, ...] = ()
     """The installed packages that the handler used, but whose lines were not tried as places for a crash."""
+    timeout: Finding | None = None
+    """The run that got a TimeoutError after its effect. None without a check, or if the check has lied."""
 
     @property
     def lies(self) -> tuple[Finding, ...]:
-        return tuple(each for each in self.findings if each.lie)
+        return tuple(each for each in (*self.findings, self.timeout) if each is not None and each.lie)
 
     @property
     def unsure(self) -> tuple[Finding, ...]:
         return tuple(each for each in self.findings if each.unsure)
 
     def __str__(self) -> str:
+        if (timeout := self.timeout) is not None and timeout.lie:
+            return f"{self.handler} got a TimeoutError after its effect ({timeout.where}): {timeout.lie}"
         killed = len(self.findings) - 1  # in the first finding the handler was never started
         some = "" if killed >= self.walked else f" of {self.walked}"
         parts = [f"{self.handler} was killed at {killed}{some} places. {self.check} {self._verdict()}"]

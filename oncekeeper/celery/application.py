@@ -87,8 +87,10 @@ def _declare(app: App, worker: CeleryWorker, runner: TaskRunner, **others: Any) 
         retry_delay=0.1,
         give_up_on=BaseException,  # only Celery retries after an error
         on_doubt=on_doubt_of(runner),
+        doubt_on=getattr(task, "doubt_on", None),
+        absent_after=getattr(task, "absent_after", None),
     )(calling(task, handler))
-    runner.doubt_reruns = declared.handler.on_doubt == "rerun"
+    runner.declared = declared
     return declared.name, runner
 
 

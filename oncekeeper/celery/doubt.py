@@ -39,16 +39,23 @@ def on_doubt_of(runner: TaskRunner) -> Any:
         check = CeleryCheck(
             runner, lambda running, args, kwargs: given.took_effect(running, _by_name(task, args, kwargs))
         )
+        runner.ask = (
+            check.ask
+        )  # also for checks.sql: Celery's retry is a new task, which the mark does not stop
         check.verify = getattr(given, "verify", None)
         check.prepare_marks = getattr(given, "prepare_marks", None)
         return check
     if callable(given):
-        return CeleryCheck(runner, lambda _, args, kwargs: given(*args, **kwargs))
+        check = CeleryCheck(runner, lambda _, args, kwargs: given(*args, **kwargs))
+        runner.ask = check.ask
+        return check
     return given
 
 
 class CeleryCheck:
     """Asks the user's check. If the task took effect, stores its result, and goes on with its canvas."""
+
+    judges_errors = True  # the runner asks, before Celery records a failure or a retry
 
     def __init__(self, runner: TaskRunner, ask: Callable[[CurrentTask, Any, Any], Any]) -> None:
         self._runner = runner
@@ -60,12 +67,18 @@ class CeleryCheck:
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:
         return nullcontext()  # the runner records only the task's code, and not the result backend's writes
 
-    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Any:
-        given = CeleryCall(**{name: value for name, value in arguments.items() if value is not None})
+    def ask(self, task: CurrentTask, given: CeleryCall) -> bool | Found | None:
         request = self._runner.request(given, task.id_text)
         answer = self._ask(task, request.args, request.kwargs)
         if inspect.iscoroutine(answer):
             answer = asyncio.run(answer)
+        if answer is not None and not isinstance(answer, bool | Found):
+            raise TypeError(f"{task.handler}: the check must answer True, False or None, not {answer!r}")
+        return answer
+
+    def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> Any:
+        given = CeleryCall(**{name: value for name, value in arguments.items() if value is not None})
+        answer = self.ask(task, given)
         if answer is not True and not isinstance(answer, Found):
             return answer
         self._runner.finish(given, task.id_text, answer.result if isinstance(answer, Found) else None)

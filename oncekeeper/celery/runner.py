@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property, partial, wraps
@@ -22,7 +23,7 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app import trace
 from celery.app.task import Context
-from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Ignore, Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from celery.worker.state import task_ready
@@ -32,8 +33,10 @@ from oncekeeper import (
     AlreadyExecuted,
     App,
     CurrentTask,
+    Found,
     InDoubt,
     Refused,
+    Task,
     TimeIsUp,
     current_task,
 )
@@ -57,6 +60,7 @@ class _Attempt:
     sends: Sends
     stand_in: Callable[[], Any] | None = None
     """Returns the result in place of the task's code, which has taken effect before."""
+    ask: Callable[[], bool | Found | None] | None = None
     is_requeued: bool = False
     has_returned: bool = False
     """Whether the task's code has returned. From then on the task has taken effect, whatever Celery reports."""
@@ -66,15 +70,23 @@ _attempt: ContextVar[_Attempt] = ContextVar("oncekeeper_celery_attempt")
 
 
 class TaskRunner:
+    declared: Task[..., Any]
+    """The handler that calls this runner."""
+
     def __init__(self, app: App, worker: CeleryWorker, task: Any, usual: CeleryCall | None = None) -> None:
         """``usual`` is the call for tasks without arguments, such as those of a schedule."""
         self.task = task
         self._usual = usual
         self._retries_in_place = value_options(task).retries_in_place
         self.recording: Recording = lambda _: nullcontext()
-        self.doubt_reruns = False
+        self.ask: Callable[[CurrentTask, CeleryCall], bool | Found | None] | None = None
+        """The user's check, if it is asked after errors."""
         self._app = app
         self._worker = worker
+
+    @property
+    def doubt_reruns(self) -> bool:
+        return self.declared.handler.on_doubt == "rerun"
 
     # --- what handlers call -----------------------------------------------------------------------------------
 
@@ -107,7 +119,9 @@ class TaskRunner:
                 sends.in_place = request.id
                 request.request_dict["retries"] = request.request_dict.get("retries", 0) + running.attempt - 1
             signals.task_received.send(sender=self._worker, request=request)
-            return self._trace(_Attempt(request, sends))
+            # A copy, because the task's code may change its arguments.
+            ask = None if self.ask is None else partial(self.ask, running, deepcopy(arguments))
+            return self._trace(_Attempt(request, sends, ask=ask))
 
     def finish(self, arguments: CeleryCall, task_id: str, result: object = None) -> None:
         """Does what follows the code of a task that has taken effect, and whose worker died."""
@@ -282,8 +296,7 @@ class TaskRunner:
             if attempt.stand_in is not None:
                 value = attempt.stand_in()
             else:
-                with self.recording(running), self._worker.interrupter.watching(watched):
-                    value = code(*args, **kwargs)
+                value = self._checked(attempt, watched, partial(code, *args, **kwargs))
         except AlreadyExecuted:  # checks.sql has found the effect of an earlier attempt
             value = None
         except InDoubt as error:
@@ -300,6 +313,31 @@ class TaskRunner:
             attempt.sends.holds = True
         attempt.has_returned = True
         return value
+
+    def _checked(self, attempt: _Attempt, watched: Watched, code: Callable[[], Any]) -> Any:
+        """Calls the task's code. If that raises and the check finds the effect, Celery sees a success.
+
+        Celery's ``retry`` does not say that there was no effect, so the error that led to it counts."""
+        running, handler = current_task(), self.declared.handler
+        try:
+            with self.recording(running), self._worker.interrupter.watching(watched):
+                return code()
+        except Ignore:
+            raise
+        except Exception as raised:
+            error: BaseException | None = raised
+            if isinstance(raised, Retry | Reject):
+                given = getattr(raised, "exc", None)
+                error = given if isinstance(given, BaseException) else raised.__context__
+            if error is None:
+                raise
+            ask = None if attempt.ask is None else backends.closing_databases()(attempt.ask)
+            if answer := handler.errors.decide(running, error, ask):
+                attempt.sends.forget_retry()
+                return answer.result if isinstance(answer, Found) else None
+            if isinstance(raised, Retry) and handler.on_doubt == "hold":
+                handler.errors.warn_of_retry(error)
+            raise
 
     def _kill(self, request: Request, task_id: str) -> None:
         if not request._already_revoked:

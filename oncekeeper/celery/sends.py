@@ -88,6 +88,11 @@ class Sends:
         else:
             message.to(client, now=True)
 
+    def forget_retry(self) -> None:
+        """The task's code has asked for a retry, which must not happen. Nothing else is held while it runs."""
+        self._again = None
+        self._held.clear()
+
     def retry_if_asked(self) -> None:
         """Raises Retry if Celery has sent the task again, and that must happen in place."""
         if self._again is None:

@@ -46,6 +46,8 @@ _log = logging.getLogger("oncekeeper.checks")
 class DjangoMarks:
     """Safe for threads."""
 
+    judges_errors = True
+
     def __init__(self, using: str, result: Callable[..., Any] | None, repeatable: Collection[str]) -> None:
         if not isinstance(using, str):
             raise InvalidHandler(

@@ -4,8 +4,8 @@
 task's id in that same transaction, so that afterwards the database itself can tell whether the charge took
 effect.
 
-``send_receipt`` appends a line to a file and cannot do that in a transaction. Its check is our own: look
-into the file.
+``send_receipt`` calls a mail service, which has no transactions, and may answer too late. Its check is our
+own: ask the service.
 
 SQLite stands for the shop's database. In WAL mode with synchronous=NORMAL a commit survives the death of
 any process, at any moment, and the demo only kills processes. It does not survive a power cut: the last
@@ -25,6 +25,7 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, event, i
 from sqlalchemy.schema import CreateTable
 
 from oncekeeper import App, checks
+from oncekeeper.examples import mail_service
 from oncekeeper.examples.traps import pause_if_told
 
 HOME = Path(os.environ.get("SHOP_DIR", "shop-data")).absolute()
@@ -72,19 +73,10 @@ def charge(order_id: int, amount_cents: int) -> str:
 
 @app.task(kind="io", length="short", ttr=60, retries=5, on_doubt="check")
 def send_receipt(order_id: int, to: str) -> None:
-    line = f"{order_id} {to}\n".encode()
-    # One write to a file opened for appending: lines of several processes do not mix.
-    file = os.open(HOME / "receipts.txt", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-    try:
-        os.write(file, line)
-    finally:
-        os.close(file)
+    mail_service.send(HOME, order_id, to, timeout_s=1)
     pause_if_told(HOME, f"after-receipt-{order_id}")
 
 
 @send_receipt.check
 def receipt_was_sent(order_id: int, to: str) -> bool | None:
-    try:
-        return f"{order_id} {to}" in (HOME / "receipts.txt").read_text().splitlines()
-    except FileNotFoundError:
-        return False  # nobody has sent any yet
+    return mail_service.has_sent(HOME, order_id, to)

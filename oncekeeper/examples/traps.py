@@ -29,11 +29,18 @@ def caught(home: Path) -> dict[str, int]:
     return found
 
 
-def pause_if_told(home: Path, place: str) -> None:
-    """Waits here to be killed, if a file ``traps/PLACE`` in ``home`` asks for that."""
+def is_told(home: Path, place: str) -> bool:
+    """Takes away the trap at this place, and returns whether there was one."""
     try:
         (home / "traps" / place).unlink()
     except FileNotFoundError:
+        return False
+    return True
+
+
+def pause_if_told(home: Path, place: str) -> None:
+    """Waits here to be killed, if a file ``traps/PLACE`` in ``home`` asks for that."""
+    if not is_told(home, place):
         return
     note = home / "caught" / f".{place}"
     note.write_text(str(os.getpid()))

@@ -96,6 +96,8 @@ _OUTSIDE = ("PRAGMA", "VACUUM", "ATTACH", "DETACH", "BEGIN", "COMMIT", "END", "R
 class SqlMarks:
     """The CheckStrategy of ``checks.sql``. Safe for threads."""
 
+    judges_errors = True
+
     def __init__(
         self,
         engine: sa.Engine | AsyncEngine | str,

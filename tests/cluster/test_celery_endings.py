@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.celery_tasks import Shop, running_shop
+from tests.support.late_bank import late_bank
 from tests.support.places import PLACES
 
 pytestmark = pytest.mark.nightly
@@ -22,6 +25,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         is_remote=request.param,
         result_backend=f"tests.support.celery_tasks:FailingFiles+file://{home}",
         worker_concurrency=1,
+        shop_database=f"sqlite:///{home}/shop.db",
         worker_deduplicate_successful_tasks=True,
     ) as running:
         yield running
@@ -66,3 +70,37 @@ def test_a_task_whose_success_cannot_be_stored_is_in_doubt_and_no_dead_letter(sh
     rule_executed(shop, task)
     eventually("the chain ends", lambda: shop.app.backend.get_state(result.id) == "SUCCESS")
     assert [len(shop.effects(f"unstored{each}")) for each in ("", "-next", "-errback")] == [1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("task", "how"),
+    [
+        ("pay", "late"),
+        ("pay_again", "slow"),
+        ("pay_again", "lost"),
+        ("pay_in_order", "reset"),
+        ("pay_unchecked", "late"),
+    ],
+)
+def test_a_bank_that_answers_too_late_charges_once_and_the_chain_goes_on(shop: Shop, task: str, how: str):
+    order = f"{how}-{task}"
+    with late_bank() as bank:
+        first = shop.app.tasks[task].s(bank.url(order)).on_error(shop.errback.si(f"{order}-errback"))
+        result = (first | shop.held.s(name=order)).delay()
+        if task == "pay_unchecked":
+            rule_executed(shop, task_of(shop, result.parent, "suspect"))
+        eventually("the chain goes on", lambda: shop.effects(order))
+        shop.command("wait", "--idle", "--timeout", "60")
+    assert (bank.charges(order), shop.effects(order), shop.effects(f"{order}-errback")) == (1, ["[None]"], [])
+    assert shop.app.backend.get_state(result.parent.id) == "SUCCESS"
+
+
+def test_an_error_after_the_commit_of_checks_sql_is_not_retried_as_a_new_task(shop: Shop):
+    with closing(sqlite3.connect(shop.home / "shop.db")) as database:
+        database.execute("CREATE TABLE bookings (name)")
+        result = shop.book_and_fail.delay("once")
+        eventually("it has ended", result.ready)
+        assert (result.state, database.execute("SELECT * FROM bookings").fetchall()) == (
+            "SUCCESS",
+            [("once",)],
+        )

@@ -17,6 +17,8 @@ from celery import Celery, Task, chord, signals
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
+from tests.support import late_bank
+
 HOME = "ONCE_TEST_CELERY"
 
 
@@ -79,6 +81,15 @@ def celery_of(home: Path) -> Celery:
     task(name="checked", on_doubt=was_written)(step)
     task(name="unsure", on_doubt=lambda *_, name: None)(step)
     task(name="odd name/ü", rate_limit="100/s")(step)
+
+    def pay(url: str) -> None:
+        late_bank.charge(url)
+
+    retried = {"autoretry_for": (OSError,), "default_retry_delay": 0}
+    task(name="pay", on_doubt=late_bank.is_charged)(pay)
+    task(name="pay_again", on_doubt=late_bank.is_charged, doubt_on=OSError, absent_after=3, **retried)(pay)
+    task(name="pay_in_order", on_doubt=late_bank.is_charged, per="url", ordered=True, **retried)(pay)
+    task(name="pay_unchecked", doubt_on="no_answer", **retried)(pay)
 
     @task()
     def errback(name: str) -> None:
@@ -197,6 +208,11 @@ def celery_of(home: Path) -> Celery:
                 transaction.execute(text("INSERT INTO bookings VALUES (:name)"), {"name": name})
                 die_once(home, f"before {name}")
             die_once(home, f"after {name}")
+
+        @task(on_doubt=checks.sql(engine), **retried)
+        def book_and_fail(name: str) -> None:
+            book.run(name=name)
+            raise OSError(name)
 
     class Base(Task):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:

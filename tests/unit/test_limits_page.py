@@ -13,8 +13,8 @@ from oncekeeper.message.envelope import NAME
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
 from oncekeeper.node.history.store import HistoryLimits
 from oncekeeper.raft.ledger.state import LedgerSettings
+from oncekeeper.raised.reading import one_line
 from oncekeeper.text.cutting import cut, cut_bytes, cut_start
-from oncekeeper.worker.failures import one_line
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference/limits.md"
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "days": 86_400_000}

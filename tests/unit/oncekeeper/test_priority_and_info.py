@@ -13,8 +13,9 @@ import sqlalchemy as sa
 
 from oncekeeper import App, InDoubt, InvalidTask, UnknownTask, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
+from oncekeeper.raised.reading import one_line
 from oncekeeper.task_info import error_class
-from oncekeeper.worker.failures import one_line, short_trace
+from oncekeeper.worker.failures import short_trace
 
 
 class Outer:

@@ -208,7 +208,7 @@ def test_a_task_is_tried_again_if_the_one_before_it_was_executed_only_meanwhile(
     ids = ids_of([paid.task_id])
     with pytest.raises(ResultLost, match="the next attempt gets its result") as lost:
         KeptResults(lambda: cluster.client, {}).before(TasksBefore(ids, failed=ids), charge, NO_DEFAULT)
-    assert not send_again.handler.is_final(lost.value)
+    assert not send_again.handler.errors.is_final(lost.value)
 
 
 def test_a_handler_must_say_that_its_results_are_needed(cluster: InMemoryCluster) -> None:

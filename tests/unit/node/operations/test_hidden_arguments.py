@@ -3,7 +3,7 @@
 import pytest
 
 from oncekeeper.node.operations.hidden_arguments import without_argument_texts
-from oncekeeper.worker.failures import one_line
+from oncekeeper.raised.reading import one_line
 
 TEXTS = [
     "zebra",

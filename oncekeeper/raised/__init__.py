@@ -1,0 +1,1 @@
+"""What it means for a task that its handler has raised an error."""

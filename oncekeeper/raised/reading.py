@@ -1,0 +1,71 @@
+"""Reads an error of the application. Any of its attributes may raise, but the functions here never do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from oncekeeper.errors import InvalidTask
+from oncekeeper.text.cutting import cut
+
+LINE_CHARS_MAX = 500
+
+
+def is_a(error: object, *kinds: type) -> bool:
+    """Like ``isinstance``, but does not read the object's ``__class__``, which could raise."""
+    return issubclass(type(error), kinds)
+
+
+def field_of(kind: type, name: str, of: object) -> Any:
+    """Reads a field that Python itself keeps, without running code of a subclass."""
+    return vars(kind)[name].__get__(of)
+
+
+def single(error: BaseException) -> Iterator[BaseException]:
+    """Yields the errors in a group, such as an asyncio.TaskGroup raises, or the error itself."""
+    if is_a(error, BaseExceptionGroup):
+        for each in field_of(BaseExceptionGroup, "exceptions", error):
+            yield from single(each)
+    else:
+        yield error
+
+
+def causes(error: BaseException) -> list[BaseException]:
+    """Returns the errors that directly led to this one, including one that ``raise ... from None`` hides."""
+    found = [field_of(BaseException, "__cause__", error), field_of(BaseException, "__context__", error)]
+    if is_a(error, BaseExceptionGroup):
+        found += field_of(BaseExceptionGroup, "exceptions", error)
+    return [each for each in found if each is not None]
+
+
+def chain(error: BaseException) -> Iterator[BaseException]:
+    """Yields the error and all errors that led to it."""
+    seen: set[int] = set()
+    waiting = [error]
+    while waiting:
+        if id(each := waiting.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            waiting += causes(each)
+
+
+def one_line(error: BaseException) -> str:
+    """Returns the error as one short line, ``ValueError: its text``. An InvalidTask is our own,
+    and needs no type name."""
+    text, name = text_of(error), field_of(type, "__name__", type(error))
+    if is_a(error, InvalidTask):
+        return cut(text, LINE_CHARS_MAX)
+    return cut(f"{name}: {text}" if text else str(name), LINE_CHARS_MAX)
+
+
+def text_of(error: BaseException) -> str:
+    try:
+        return encodable(" ".join(str(error).split()))
+    except BaseException:  # noqa: BLE001 - the __str__ of a user's error may fail; then only its type is shown
+        return "(its text cannot be had)"
+
+
+def encodable(text: str) -> str:
+    """Replaces characters that cannot be encoded as UTF-8 (lone surrogates),
+    because a report cannot contain them."""
+    return text.encode("utf-8", "backslashreplace").decode()

@@ -1,0 +1,95 @@
+"""A bank takes the money and answers too late: what real libraries raise then, and what real workers report."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import aiohttp
+import httpx
+import pytest
+import requests
+
+from oncekeeper.raised.unanswered import is_unanswered
+from oncekeeper.worker.messages import Ended
+from tests.support import late_app
+from tests.support.late_bank import charge, late_bank
+from tests.support.worker_pool import bench, body
+
+
+def by_urllib(url, connect_s, read_s):
+    charge(url, min(connect_s, read_s))
+
+
+def by_requests(url, connect_s, read_s):
+    with requests.Session() as session:
+        session.trust_env = False
+        session.post(url, timeout=(connect_s, read_s)).raise_for_status()
+
+
+def by_httpx(url, connect_s, read_s):
+    httpx.post(url, timeout=(connect_s, read_s), trust_env=False, verify=False).raise_for_status()
+
+
+async def by_async_httpx(url, connect_s, read_s):
+    async with httpx.AsyncClient(timeout=(connect_s, read_s), trust_env=False, verify=False) as client:
+        (await client.post(url)).raise_for_status()
+
+
+async def by_aiohttp(url, connect_s, read_s):
+    timeout = aiohttp.ClientTimeout(sock_connect=connect_s, sock_read=read_s)
+    async with aiohttp.ClientSession(timeout=timeout, raise_for_status=True) as session:
+        await (await session.post(url)).read()
+
+
+@pytest.mark.parametrize("post", [by_urllib, by_requests, by_httpx, by_async_httpx, by_aiohttp])
+def test_the_errors_of_each_library_tell_whether_a_request_may_have_arrived(post):
+    def means_doubt(url, connect_s=60, read_s=60, then=""):
+        try:
+            asyncio.run(post(url, connect_s, read_s))
+        except Exception as error:  # noqa: BLE001 - it is what the test examines
+            if then:
+                return means_doubt(then)
+            own = KeyError("an error of the bank's SDK")
+            own.__cause__ = error
+            return is_unanswered(own)
+
+    with late_bank() as bank, ExitStack() as sockets:
+        closed = sockets.enter_context(socket.socket())
+        closed.bind(("127.0.0.1", 0))
+        full = sockets.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        sockets.enter_context(socket.create_connection(full.getsockname()))
+        refused, unaccepted = (f"http://127.0.0.1:{each.getsockname()[1]}/" for each in (closed, full))
+        found = {how: means_doubt(bank.url(how)) for how in ("reset", "cut", "504", "402", "500")}
+        found["late"] = means_doubt(bank.url("late"), read_s=0.1)
+        found |= {"refused": means_doubt(refused), "unaccepted": means_doubt(unaccepted, 0.05)}
+        assert {how for how in found if found[how]} == {"late", "reset", "cut", "504"}
+        if not asyncio.iscoroutinefunction(post):
+            assert means_doubt(bank.url("reset-first"), then=refused)
+
+
+async def test_each_kind_of_worker_asks_the_check_before_it_reports_a_failure(tmp_path):
+    expected = {
+        ("", "late"): Ended.DONE,
+        ("", "slow"): Ended.DONE,
+        ("", "500"): Ended.DONE,
+        ("_hasty", "lost"): Ended.RAISED,
+        ("_unsure", "reset"): Ended.CRASHED,
+        ("_unchecked", "reset"): Ended.CRASHED,
+    }
+    with late_bank() as bank:
+        async with bench(tmp_path, app=f"{late_app.__name__}:app") as it:
+            numbers = {
+                (kind, name, how): it.submit(
+                    f"late.{kind}{name}", [body(urls=[bank.url(f"{how}-{kind}{name}")])]
+                )
+                for kind in ("threads", "async", "cpu")
+                for name, how in expected
+            }
+            ends = {case: (await it.ends(number, 1))[0] for case, number in numbers.items()}
+            assert await it.states("late.book", body()) == [Ended.RAISED]
+    assert {case: end.ended for case, end in ends.items()} == {case: expected[case[1:]] for case in ends}
+    late = ends["cpu", "", "late"]
+    assert late.results == (b'"found"',)
+    assert late.error == "its check found its effect, although it raised TimeoutError: timed out"
