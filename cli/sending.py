@@ -28,6 +28,7 @@ from oncekeeper.text.words import counted
 
 BATCH_TASKS = 2_000
 BATCH_BYTES = 1 << 20
+REQUEST_BYTES = 900_000  # with their ids, the tasks must stay below nginx's default limit of 1 MiB
 IDS_AT_ONCE = 1 << 20
 
 Placed = tuple[str, dict[str, Any]]
@@ -49,6 +50,14 @@ def batches(tasks: Iterable[Placed]) -> Iterator[Batch]:
             batch, size = [], 0
     if batch:
         yield batch
+
+
+def _requests(batch: Batch) -> list[Batch]:
+    """Divides a batch that a proxy might refuse. The batches themselves must not change, because the record of an
+    interrupted command has their digests."""
+    if len(batch) == 1 or len(msgspec.json.encode([task for _, task in batch])) <= REQUEST_BYTES:
+        return [batch]
+    return _requests(batch[: len(batch) // 2]) + _requests(batch[len(batch) // 2 :])
 
 
 def wants_id(task: dict[str, Any]) -> bool:
@@ -74,7 +83,7 @@ class Sending:
         seen: dict[str, tuple[str, int]] = {}
         cluster, done = "", 0
         with progress("checking", self.is_shown) as show:
-            for batch in all_batches:
+            for batch in chain.from_iterable(map(_requests, all_batches)):
                 try:
                     answer = self._post("/v1/tasks/check", _numbered(batch, numbers) if numbers else batch)
                     _check_against_earlier(batch, answer, seen)
@@ -102,15 +111,14 @@ class Sending:
         sent_before, last, sending = len(record.sent()), "", Batch()
         try:
             with progress("submitting", self.is_shown) as show:
-                for number, (digest, batch) in enumerate(all_batches):
-                    record.add_request(number, digest)
+                for begun, batch in _recorded(all_batches, record):
                     sending = _numbered(batch, numbers)
                     try:
                         answer = self._post("/v1/tasks", sending)
                     except CliError as error:
                         if not may_be_carried_out(error):
                             sending = []
-                            record.forget(max(number, sent_before))
+                            record.forget(max(begun, sent_before))
                         raise CliError(self._in_place(error, batch), error.code, **error.details) from error
                     self.ids += answer["ids"]
                     last, sending = batch[-1][0], []
@@ -173,6 +181,14 @@ class Sending:
         if (other := re.search(r"because tasks\[(\d+)\]", text)) and int(other[1]) < len(batch):
             text = text.replace(other[0], f"because {batch[int(other[1])][0]}")
         return f"{self.file}, {batch[int(matched[1])][0]}: {text}"
+
+
+def _recorded(all_batches: Iterable[tuple[bytes, Batch]], record: Unfinished) -> Iterator[tuple[int, Batch]]:
+    """Yields each request, with the number of batches of which something was sent before it."""
+    for number, (digest, batch) in enumerate(all_batches):
+        record.add_request(number, digest)
+        for at, request in enumerate(_requests(batch)):
+            yield number + (at > 0), request
 
 
 def _numbered(batch: Batch, numbers: Iterator[int]) -> Batch:

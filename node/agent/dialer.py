@@ -10,6 +10,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus, WebSocketException
 
 from oncekeeper.connection.discovery import CA_VARIABLE, CLUSTER_VARIABLE, TOKEN_VARIABLE
+from oncekeeper.connection.proxies import OF_BALANCER, proxy_text, tls_advice
 from oncekeeper.node.agent.agent import NotWelcome
 from oncekeeper.node.links import PACKET_BYTES_MAX, LinkBroken
 from oncekeeper.worker.remote_messages import PATH
@@ -69,6 +70,7 @@ class Dialer:
             raise self._refusal(url, error.response.status_code, bytes(error.response.body)) from None
         except ssl.SSLCertVerificationError as error:
             why = f"{url}: its certificate is not accepted ({error.verify_message}); check {CA_VARIABLE}"
+            why += OF_BALANCER
             raise LinkBroken(why) if self._has_connected else NotWelcome(why) from None
         except (OSError, WebSocketException, EOFError) as error:
             raise LinkBroken(f"{url}: {str(error) or type(error).__name__}{self._hint(error)}") from None
@@ -81,11 +83,11 @@ class Dialer:
         if self._tls is None and isinstance(error, InvalidMessage | ConnectionResetError):
             return f"; does it speak https://? Then name it so in {CLUSTER_VARIABLE}"
         if isinstance(error, ssl.SSLError):
-            return "; does it speak http:// and not https://?"
+            return f"; {tls_advice(error)}"
         return ""
 
     def _refusal(self, url: str, status: int, body: bytes) -> Exception:
-        why = f"it answers with HTTP {status}"
+        why = proxy_text(status)
         with suppress(msgspec.DecodeError, KeyError, TypeError):
             why = str(msgspec.json.decode(body)["error"])
             if status == 401:

@@ -14,7 +14,6 @@
 from __future__ import annotations
 
 import hmac
-import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -23,14 +22,11 @@ from functools import cache, partial
 from aiohttp import web
 
 from oncekeeper.connection.discovery import ROLES, WORKER, role_and_queues, role_token
-from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable
-from oncekeeper.node.cluster.addresses import Address, ConfigError, is_loopback
-from oncekeeper.node.cluster.bundles import RefusedCode
+from oncekeeper.node.api import ApiError, NodeApi, Unavailable
+from oncekeeper.node.cluster.addresses import Address, is_loopback
 from oncekeeper.node.cluster.tls import NodeTls
-from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.http.error_responses import response_to
 from oncekeeper.node.http.graph import RELATED
 from oncekeeper.node.http.requests import (
     BLOCKS,
@@ -54,11 +50,7 @@ from oncekeeper.node.operations.related_tasks import RelatedTasks
 from oncekeeper.node.operations.submit import IdBlocks
 from oncekeeper.node.operations.worker_log import LogForWorkers
 from oncekeeper.raft.transport.listener import Listener, StrangerLimits
-from oncekeeper.text.cutting import cut, quoted
-
-ERROR_CHARS_MAX = 10_000
-
-_log = logging.getLogger("oncekeeper.http")
+from oncekeeper.text.cutting import quoted
 
 STRANGERS = StrangerLimits(unheard_ms=5000, heard_ms=5000)
 STOP_S = 2.0  # how long a stopping server lets answers finish
@@ -168,7 +160,7 @@ class HttpServer:
                     self._listener.proven(request.transport)
             return await handler(request)
         except Exception as error:  # noqa: BLE001 - a bug must end only this request, not the node; it is logged
-            return _response_to(error, request.method, request.path)
+            return response_to(error, request.method, request.path)
 
     # --- who asks -------------------------------------------------------------------------------------------------
 
@@ -214,42 +206,3 @@ def _check_role(route: Route, role: str) -> None:
     if role not in _roles_for(route.may):
         needed = " or ".join([*route.may.split(), ADMIN])
         raise ApiError(403, f"the role of this token is {role}; this needs {needed}")
-
-
-def _response_to(error: Exception, method: str, path: str) -> web.Response:
-    match error:
-        case ApiError():
-            return _error_response(error)
-        case NoCursor():
-            return _error_response(ApiError(400, str(error), "after"))
-        case RefusedCode():
-            return _error_response(
-                ApiError(403 if error.field == "signature" else 409, str(error), error.field)
-            )
-        case ConfigError():
-            return _error_response(ApiError(400, str(error), error.field))
-        case Unavailable() | LogUnusable() | Unsent():
-            return _error_response(ApiError(503, str(error), unknown=False))
-        case OutcomeUnknown() | UnknownAppend():
-            return _error_response(ApiError(504, str(error), unknown=True))
-        case web.HTTPException():
-            # An error of aiohttp: 404 or 405 from its router, or 400 from its parser.
-            response = _error_response(ApiError(error.status, f"{method} {cut(path, 200)}: {error.reason}"))
-            if "Allow" in error.headers:
-                response.headers["Allow"] = error.headers["Allow"]
-            return response
-        case _:
-            _log.error("%s %s failed", method, path, exc_info=error)
-            return _error_response(
-                ApiError(500, "this is a fault of the node; its log tells more", unknown=True)
-            )
-
-
-def _error_response(error: ApiError) -> web.Response:
-    """``{"error": text, "field": name or null}`` and the details of the error."""
-    # Errors may quote what a handler's types say of a large body.
-    text, field = cut(error.message, ERROR_CHARS_MAX), error.field and cut(error.field, ERROR_CHARS_MAX)
-    response = reply({"error": text, "field": field, **error.details}, error.status)
-    if error.status == 401:
-        response.headers["WWW-Authenticate"] = 'Bearer realm="oncekeeper"'
-    return response

@@ -19,10 +19,12 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from oncekeeper.connection.proxies import OF_BALANCER, is_of_node, proxy_text, tls_advice, unused_proxy
 from oncekeeper.errors import ClusterUnreachable, Refused, UnknownTask
 from oncekeeper.host.systems import is_readable
 from oncekeeper.message.decoding_errors import UNDECODABLE
@@ -34,6 +36,7 @@ BALANCED_TRIES, BALANCED_PAUSE_S = 40, 0.01
 """A load balancer may choose a dead node many times in a row, until its own checks notice."""
 
 _FIRST_BYTES = 16 * 1024
+_SENT_BYTES = 64 * 1024
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 _PATH = re.compile(r"[!-~]+")
 _HEAD = re.compile(rb"HTTP/1\.1 ([2-5]\d\d) .*?\r\n\r\n", re.DOTALL)
@@ -63,6 +66,13 @@ class Reply(NamedTuple):
         except UNDECODABLE as error:
             raise ValueError(f"answered {self.status}, and no JSON object: {error}") from error
 
+    def refusal(self) -> dict[str, Any]:
+        """Returns the answer; an empty one if it is no JSON object."""
+        try:
+            return self.document()
+        except ValueError:
+            return {}
+
 
 def was_not_carried_out(status: int, answer: Mapping[str, Any]) -> bool:
     """Whether an answer with a status of 500 or more proves that the request had no effect.
@@ -70,7 +80,7 @@ def was_not_carried_out(status: int, answer: Mapping[str, Any]) -> bool:
     Only a node's own 503 does, which we know by its fields. A proxy such as Envoy also answers 503 if it loses its
     connection after it has passed the request on.
     """
-    return status == 503 and {"error", "field"} <= answer.keys() and not answer.get("unknown")
+    return status == 503 and is_of_node(answer) and not answer.get("unknown")
 
 
 class ApiClient:
@@ -101,13 +111,15 @@ class ApiClient:
         timeout_s: float,
         connect_s: float,
         on_lost: Callable[[str], None] = lambda node: None,
+        large_path: str = "",
     ) -> dict[str, Any]:
         """Returns the JSON answer of the first node that can serve the request.
 
         Each node is tried once, even if the one before may have carried out the request: all requests of this API
         can safely be repeated. Raises Refused or UnknownTask if a node answers so. Raises ClusterUnreachable if no
         node can serve it; its ``maybe`` is set if a node may have carried out the request. ``on_lost`` gets each
-        node that has failed and may have done so.
+        node that has failed and may have done so. ``large_path``: of a WebSocket that takes the request if a proxy
+        refuses its size.
         """
         failures: list[str] = []
         maybe, refusals = False, 0
@@ -129,6 +141,8 @@ class ApiClient:
                 reply = self.ask_one(
                     node, method, path, body, kind=kind, timeout_s=timeout_s, connect_s=wait_s
                 )
+                if reply.status == 413 and large_path and body and not is_of_node(reply.refusal()):
+                    reply = self._ask_large(node, large_path, body, timeout_s, wait_s) or reply
             except NoReply as error:
                 if wait_s < connect_s and not error.was_sent and isinstance(error.cause, TimeoutError):
                     turns.append((number, connect_s))
@@ -138,16 +152,17 @@ class ApiClient:
                 if error.was_sent:
                     on_lost(node)
                 refusals += isinstance(error.cause, ConnectionRefusedError)
-                failures.append(f"{node}: {error}{self._hint(error.cause)}")
+                failures.append(f"{node}: {error}{self._hint(node, error)}")
                 continue
             fails_at_once = False
             try:
                 answer = reply.document(self.float_hook)
             except ValueError as error:
+                text = proxy_text(reply.status) if reply.status >= 400 else str(error)
                 if reply.status < 500:
                     unknown = {"unknown": True} if maybe and method != "GET" else None
-                    raise Refused(f"{node} {error}", reply.status, answer=unknown) from error
-                answer = {"error": str(error)}  # of a proxy, for example
+                    raise Refused(f"{node}: {text}", reply.status, answer=unknown) from error
+                answer = {"error": text}
                 fails_at_once = reply.status in (502, 503)
             if reply.status < 400:
                 self._first = number
@@ -199,8 +214,7 @@ class ApiClient:
         try:
             if connection.sock.gettimeout() != timeout_s:
                 connection.sock.settimeout(timeout_s)
-            connection.sock.sendall(request)
-            reply, stays_open = _read_reply(connection.sock, method)
+            reply, stays_open = _exchange(connection.sock, method, request)
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise NoReply(error, was_sent=True) from error
@@ -209,6 +223,20 @@ class ApiClient:
         else:
             connection.close()
         return reply
+
+    def _ask_large(
+        self, node: str, path: str, body: bytes, timeout_s: float, connect_s: float
+    ) -> Reply | None:
+        """Returns None if the proxy or the node has no such WebSocket. Raises NoReply."""
+        from oncekeeper.connection.large_requests import exchange  # not at the top: few programs need it
+
+        with closing(self._connect(node, connect_s)) as connection:
+            connection.sock.settimeout(timeout_s)
+            try:
+                answer = exchange(connection.sock, f"ws://{node}{path}", self._token, body)
+            except OSError as error:
+                raise NoReply(error, was_sent=True) from error
+        return None if answer is None else Reply(*answer)
 
     def _request(self, node: str, method: str, path: str, body: bytes | None, kind: str) -> bytes:
         """Returns head and body in one piece, so that the node wakes only once. Raises NoReply if the path or the
@@ -238,20 +266,33 @@ class ApiClient:
             raise NoReply(error, was_sent=False) from error
         return connection
 
-    def _hint(self, cause: Exception) -> str:
+    def _hint(self, node: str, error: NoReply) -> str:
+        cause = error.cause
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return "; its certificate must come from the cluster's ca.pem (ONCEKEEPER_CA)"
+            return "; its certificate must come from the cluster's ca.pem (ONCEKEEPER_CA)" + OF_BALANCER
         if isinstance(cause, ssl.SSLError):
-            return "; does it speak http:// and not https://?"
+            return f"; {tls_advice(cause)}"
         if self._tls is None and isinstance(cause, http.client.RemoteDisconnected | ConnectionResetError):
             return "; does it speak https://? Then name it so, and its ca.pem in ONCEKEEPER_CA"
-        return ""
+        unused = "" if error.was_sent else unused_proxy(node, self._tls is not None)
+        return unused and f"; {unused}"
 
     def close(self) -> None:
         """Closes idle connections. Requests that are under way end as usual."""
         while self._idle:
             for connection in self._idle.popitem()[1]:
                 connection.close()
+
+
+def _exchange(sock: socket.socket, method: str, request: bytes) -> tuple[Reply, bool]:
+    """Sends a request, and returns as ``_read_reply``."""
+    try:
+        # In pieces, because the timeout holds for a whole call of sendall, and the link may be slow.
+        for at in range(0, len(request), _SENT_BYTES):
+            sock.sendall(request[at : at + _SENT_BYTES])
+    except (ConnectionError, ssl.SSLEOFError):
+        return _read_reply(sock, method)[0], False  # a server may refuse a request without reading all of it
+    return _read_reply(sock, method)
 
 
 def _read_reply(sock: socket.socket, method: str) -> tuple[Reply, bool]:

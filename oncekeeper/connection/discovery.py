@@ -184,7 +184,7 @@ def tls_context(ca: str) -> ssl.SSLContext:
         if not ca:
             return ssl.create_default_context()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.minimum_version = ssl.TLSVersion.TLSv1_2  # for balancers; nodes themselves accept only 1.3
         if ca.startswith(CA_INLINE):
             # Also accept the output of `base64 ca.pem`: it has line breaks, and encodes PEM instead of DER.
             given = base64.b64decode("".join(ca.removeprefix(CA_INLINE).split()), validate=True)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from oncekeeper.connection.proxies import is_over_limit
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, Refused, UnknownSubmit
 from oncekeeper.message.envelope import TaskBatch, encode_task
@@ -21,15 +23,20 @@ def post_tasks(
 ) -> int:
     """Returns how many of the tasks had been submitted before. ``request`` sends an HTTP request."""
     sent = known = 0
-    requests: Iterable[list[bytes]] = _requests(batches, TOGETHER_BYTES if together else POST_BYTES)
-    if together and len(requests := list(requests)) > 1:
+    waiting = deque(_lines(batches) if together else ())
+    if len(waiting) > POST_TASKS or sum(map(len, waiting)) > TOGETHER_BYTES:
         rule = f"takes at most {POST_TASKS} tasks and {TOGETHER_BYTES} bytes if a node stores them"
         raise InvalidTask("together", rule)
-    for lines in requests:
+    rest, bytes_max = (iter(()), TOGETHER_BYTES) if together else (_lines(batches), POST_BYTES)
+    while lines := _next_request(waiting, rest, bytes_max):
         try:
             answer = _post(request, b"\n".join(lines) + b"\n", {"together": 1} if together else {})
             known += int(answer.get("duplicates", 0))
         except (ClusterUnreachable, Refused) as error:
+            if is_over_limit(error) and len(lines) > 1 and not (together or _may_be_stored(error)):
+                bytes_max = sum(map(len, lines)) // 2
+                waiting.extendleft(reversed(lines))
+                continue
             if isinstance(error, Refused) and error.status == 409 and error.field in ("key", "id"):
                 before = f"{sent} of {len(ids)} tasks were stored, and then: " if sent else ""
                 raise KeyConflict(f"{before}{error}") from error
@@ -64,17 +71,18 @@ def _post(request: Callable[..., dict[str, Any]], content: bytes, params: dict[s
     return post(params=params | {"is_new": 1})
 
 
-def _requests(batches: Sequence[TaskBatch], bytes_max: int) -> Iterator[list[bytes]]:
-    """Yields the task messages in groups, each small enough for one request. A node stores a group all or none."""
+def _lines(batches: Sequence[TaskBatch]) -> Iterator[bytes]:
+    return (encode_task(batch.part(at, 1)) for batch in batches for at in range(len(batch)))
+
+
+def _next_request(waiting: deque[bytes], rest: Iterator[bytes], bytes_max: int) -> list[bytes]:
+    """Takes the task messages for one request, first those of ``waiting``. A node stores them all or none."""
     lines: list[bytes] = []
     size = 0
-    for batch in batches:
-        for at in range(len(batch)):
-            line = encode_task(batch.part(at, 1))
-            if lines and (len(lines) >= POST_TASKS or size + len(line) > bytes_max):
-                yield lines
-                lines, size = [], 0
-            lines.append(line)
-            size += len(line)
-    if lines:
-        yield lines
+    while len(lines) < POST_TASKS and (line := waiting.popleft() if waiting else next(rest, b"")):
+        size += len(line)
+        if lines and size > bytes_max:
+            waiting.appendleft(line)
+            break
+        lines.append(line)
+    return lines

@@ -38,6 +38,7 @@ QUICK_S = 2.0
 PATIENT_S = 10.0
 """How long each node has if none was quick. Then it is more likely that the log is slow."""
 _BYTES_PER_S = 4 << 20  # a large call gets more time
+_SLOW_BYTES_PER_S = 64 << 10  # for the last try: the call may still be in the buffers of a slow link
 
 _encode = msgspec.json.Encoder().encode
 
@@ -113,10 +114,16 @@ class _NodesLog:
         # One address may be that of a load balancer, where the next connection leads to another node.
         waits_s = [QUICK_S, QUICK_S, PATIENT_S] if len(nodes.addresses) == 1 else [QUICK_S, PATIENT_S]
         while True:
-            timeout_s = waits_s.pop(0) + len(body) // _BYTES_PER_S
+            timeout_s = waits_s.pop(0) + len(body) // (_BYTES_PER_S if waits_s else _SLOW_BYTES_PER_S)
             try:
                 answer = nodes.ask(
-                    "POST", calls.PATH, body, timeout_s=timeout_s, connect_s=CONNECT_S, on_lost=lost.append
+                    "POST",
+                    calls.PATH,
+                    body,
+                    timeout_s=timeout_s,
+                    connect_s=CONNECT_S,
+                    on_lost=lost.append,
+                    large_path=calls.LARGE_PATH,
                 )
             except ClusterUnreachable:
                 if not waits_s:

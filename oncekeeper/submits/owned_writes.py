@@ -9,7 +9,7 @@ from typing import TypeVar, cast
 
 from oncekeeper.context import CurrentTask
 from oncekeeper.errors import ClusterUnreachable, KeyConflict, LogUnusable, SubmitFailed, UnknownSubmit
-from oncekeeper.log.port import KeyedLog, OnceLog, ReturnMark, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import KeyedLog, OnceLog, ReturnMark, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits.owned_records import submitted_at
 
@@ -64,6 +64,8 @@ class OwnedWrites:
                 LogUnusable,
                 ClusterUnreachable,
             ) as error:
+                if any(isinstance(each, TooLarge) for each in (error, error.__cause__)):
+                    raise SubmitFailed(f"the tasks are too large to be stored: {error}") from error
                 if not is_told:
                     _log.warning("what a handler has submitted cannot be stored yet: %s", error)
                     if waiting is not None:

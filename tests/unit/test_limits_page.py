@@ -71,7 +71,7 @@ LIMITS: dict[str, int | str] = {
     "a printed line": "node.pools.process:LINE_BYTES_MAX",
     "printed lines": "node.pools.process:LINES_PER_S_MAX",
     "bytes of a log record": "worker.output:TEXT_BYTES_MAX",
-    "characters of an error": "node.http.server:ERROR_CHARS_MAX",
+    "characters of an error": "node.http.error_responses:ERROR_CHARS_MAX",
     "characters of a value": "cli.output:CELL_CHARS_MAX",
     "bodies above": CoordinatorSettings("n1").bodies_bytes_max,
     "results that wait": HistoryLimits().results_bytes_max,
