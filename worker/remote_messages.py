@@ -89,6 +89,7 @@ class Enlistment(msgspec.Struct, frozen=True, array_like=True):
     resumes: bool = (
         False  # whether it lets tasks run for their grace, and can go on under a lease that was absent
     )
+    can_pace: bool = False  # see node/links.py
 
 
 class LeasePing(_Message, frozen=True):

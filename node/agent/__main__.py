@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import secrets
 import shutil
@@ -23,11 +24,13 @@ import msgspec
 import uvloop
 
 from oncekeeper.connection.discovery import find_cluster, tls_context
+from oncekeeper.connection.proxies import unused_proxy
 from oncekeeper.errors import NoCluster
 from oncekeeper.host.systems import BOOT_CLOCK, try_lock
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
 from oncekeeper.node.agent.dialer import Dialer
 from oncekeeper.node.agent.first_process import leave_process_1
+from oncekeeper.node.agent.log_writer import LogWriter
 from oncekeeper.node.agent.options import WorkerOptions
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
@@ -85,12 +88,19 @@ async def run(options: WorkerOptions, folder: Path) -> None:
     )
     connects = [partial(dialer.connect, url) for url in cluster.urls]
     agent = Agent(settings, connects, make_pools, lambda: time.clock_gettime_ns(BOOT_CLOCK) // 1_000_000)
-    set_up_logging(host, as_json=options.logs_json)
+    set_up_logging(host, as_json=options.logs_json, handler=LogWriter(sys.stderr.fileno()))
+    if unused := unused_proxy(cluster.addresses[0], cluster.urls[0].startswith("https")):
+        logging.getLogger("oncekeeper.worker").warning("%s", unused)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(end_at_once)
     loop.add_signal_handler(signal.SIGTERM, agent.stop)  # some platforms send it more than once
     loop.add_signal_handler(signal.SIGINT, agent.interrupt)
-    await agent.run()
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
+        loop.add_signal_handler(signal.SIGHUP, agent.stop)
+    try:
+        await agent.run()
+    finally:
+        logging.shutdown()  # so that an error is the last line
 
 
 def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
@@ -101,6 +111,7 @@ def end_at_once(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> 
         return  # a connection that was given up during its handshake; the agent tells of lost ones itself
     loop.default_exception_handler(context)
     if isinstance(error, Exception) and "handle" in context:
+        logging.shutdown()
         os._exit(1)
 
 

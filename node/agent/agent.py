@@ -20,10 +20,11 @@ from typing import Final, assert_never
 import msgspec
 
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.node.agent.failed_starts import FailedStarts
 from oncekeeper.node.agent.first_link import first_link
 from oncekeeper.node.agent.held_works import HeldWorks
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel, packed
-from oncekeeper.node.pools.events import PoolEvent, Printed, log_event
+from oncekeeper.node.pools.events import PoolEvent, Printed, WorkerFailed, WorkerStartError, log_event
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker import remote_messages as r
 from oncekeeper.worker.messages import Ended, Mode, Part, Report
@@ -81,6 +82,7 @@ class Agent:
         self._clock_ms = clock_ms
         self._random = random.Random(settings.secret)
         self.pools = make_pools(self._reported, self._pool_event)
+        self._starts = FailedStarts(lambda kind: self.pools.slots(kind))
         self.lease = 0
         self.name = ""
         self._held = HeldWorks()
@@ -148,6 +150,8 @@ class Agent:
         )
         await self.pools.stop(self._settings.drain_s)
         await self._leave()
+        if self._starts.is_hopeless:
+            raise WorkerStartError(self._starts.trouble)
         _log.info("this worker has stopped")
 
     async def _load(self) -> None:
@@ -259,6 +263,7 @@ class Agent:
             settings.replaces_app,
             self.pools.source,
             resumes=True,
+            can_pace=True,
         )
         channel.send(r.Greeting(r.PROTOCOL, settings.release, packed(hello)))
         return now_ms
@@ -282,7 +287,7 @@ class Agent:
 
     def _send(self, message: r.FromWorker) -> None:
         if self._channel is not None:
-            self._channel.send(message)
+            self._channel.send(message, is_urgent=isinstance(message, r.LeasePing))
 
     def _take(self, message: r.LeaseRenewed | r.TurnedAway | r.FromNode) -> None:
         match message:
@@ -387,6 +392,8 @@ class Agent:
         self._say(node, r.ToldOutbox(number, await self.pools.outbox.look(OUTBOX_S)))
 
     def _tell_uncollected(self, renewed: r.LeaseRenewed) -> None:
+        if self._channel is not None and self._channel.is_receiving:
+            return  # on a slow link, tasks that seem to be lost may be on their way
         if (now_ms := self._clock_ms()) >= self._uncollected_look_ms:
             self._uncollected_look_ms = now_ms + UNCOLLECTED_MS
             if outcomes := self._held.uncollected(renewed.open):
@@ -409,7 +416,7 @@ class Agent:
             return "it came after another node had asked for it"
         if run.work.mode is Mode.RUN and self._held.long[run.lane] >= self._rooms.get(run.lane, 0):
             return "the worker has no free slot"
-        return ""
+        return self._starts.trouble
 
     def _say(self, node: str, message: r.WorkerSays) -> None:
         if self._channel is not None:
@@ -424,6 +431,11 @@ class Agent:
 
     def _pool_event(self, event: PoolEvent) -> None:
         log_event(event, stopping=self._stop.is_set())
+        self._starts.take(event)
+        if isinstance(event, WorkerFailed) and self._starts.trouble:
+            self.pools.return_waiting(self._starts.trouble)
+            if self._starts.is_hopeless and self._channel is not None:  # processes also need a node to start
+                self.stop()
         if not isinstance(event, Printed):
             asyncio.get_running_loop().call_soon(self._tell_rooms)
         elif event.line.task and (follower := self._held.follower_of(event.line.fence)) is not None:
@@ -431,7 +443,7 @@ class Agent:
 
     def _present_rooms(self) -> dict[str, int]:
         has_lease = self._clock_ms() < self._deadline_ms or self._channel is None
-        return self.pools.rooms() if has_lease and not self._stop.is_set() else {}
+        return self.pools.rooms() if has_lease and not (self._stop.is_set() or self._starts.trouble) else {}
 
     def _tell_rooms(self) -> None:
         if self._channel is not None and (rooms := self._present_rooms()) != self._rooms:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
-_AWAITED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
+_AWAITED = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD}
 
 
 def leave_process_1() -> None:

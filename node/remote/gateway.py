@@ -110,6 +110,8 @@ class Gateway:
         if not isinstance(greeting, r.Greeting):
             raise Unwelcome("the worker has broken the protocol: it must greet first")
         hello = read_hello(greeting)
+        if hello.can_pace:
+            channel.pace()
         clock = FarClock(hello.clock_ms, self._clock_ms())
         if not (lease := await self._admit(hello, greeting.release, allowed)):
             channel.send(r.Lapsed())
@@ -231,7 +233,9 @@ class Gateway:
             claims = tuple((fence, ids) for ids, fence, _ in ledger.open_claims(lease))
             stopped = ledger.stopped_of(lease)
             doubted = self.keeper.doubted(ledger.leases[lease])
-            worker.channel.send(r.LeaseRenewed(clock_ms, ledger.applied_index, claims, stopped, doubted))
+            worker.channel.send(
+                r.LeaseRenewed(clock_ms, ledger.applied_index, claims, stopped, doubted), is_urgent=True
+            )
             clocks_ms[lease] = worker.clock.at(self._clock_ms())
         if clocks_ms:
             self._tell_all(relay.Clocks(clocks_ms))

@@ -48,9 +48,11 @@ class TextLines(logging.Formatter):
         return f"{seconds} {record.levelname.lower():7} " + "\n    ".join(shown)
 
 
-def set_up_logging(node: str, level: int = logging.INFO, *, as_json: bool = True) -> None:
+def set_up_logging(
+    node: str, level: int = logging.INFO, *, as_json: bool = True, handler: logging.Handler | None = None
+) -> None:
     """Sets up logging for the whole process. The main program calls it once."""
-    handler = logging.StreamHandler(sys.stderr)
+    handler = handler or logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines(node) if as_json else TextLines())
     root = logging.getLogger()
     root.handlers[:] = [handler]
