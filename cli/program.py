@@ -28,7 +28,7 @@ GROUPS = {
         "worker": ("worker:worker", "Run tasks for a cluster, on a machine that may come and go."),
         "console": ("console:console", "Print a link that signs you in to the web console."),
         "deploy": ("deploy:deploy", "Let all nodes run new code of your application, without a restart."),
-        "tables": ("tables:tables", "Create the tables of the outbox and of checks.sql in your database."),
+        "tables": ("tables:tables", "Create the tables of the outbox and of checks.sql, or trim old marks."),
     },
     "Work with tasks": {
         "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),

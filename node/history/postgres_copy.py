@@ -179,6 +179,16 @@ def drop_partitions(db: HistoryConnection, before_ms: int) -> list[str]:
     return old
 
 
+def stored_bytes(db: HistoryConnection) -> int:
+    """Returns the size of all weeks, with their indexes."""
+    with db.ours():
+        sizes = db.execute(
+            "SELECT pg_total_relation_size(inhrelid) FROM pg_inherits"
+            " WHERE inhparent IN ('attempts'::regclass, 'events'::regclass)"
+        )
+        return sum(size or 0 for (size,) in sizes)
+
+
 def analyze(db: HistoryConnection) -> None:
     """Runs ANALYZE on the partitioned tables, on one node a day. Autovacuum analyzes only the partitions, so
     without this the planner would know nothing of the tables as a whole."""

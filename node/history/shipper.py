@@ -56,6 +56,7 @@ class ShipperState(msgspec.Struct, frozen=True):
     copied: int = 0  # all rows of the file up to this number are in PostgreSQL
     waits_since_ms: int = 0  # the time of the oldest row that is not; 0: no row waits
     trouble: str = ""
+    stored_bytes: int = 0  # of the whole history in PostgreSQL, up to TEND_S ago; 0: not told
 
 
 class Shipper:
@@ -70,6 +71,7 @@ class Shipper:
         self._marks: dict[int, int] = {}  # by life: how far it was copied
         self._weeks: set[int] = set()
         self._tend_s = 0.0
+        self._stored_bytes = 0
         try:
             self._db = postgres.open_history(config.url, config.cluster_id)
         except BaseException:
@@ -107,7 +109,7 @@ class Shipper:
                 )
                 done = self._marks[life] = last
             self._marks[life] = done if until == ROW_MAX else until  # an earlier life gets no more rows
-        yield ShipperState(done)
+        yield ShipperState(done, stored_bytes=self._stored_bytes)
 
     def _make_partitions(self, times: list[int]) -> None:
         missing = {postgres_copy.week_of(at_ms) for at_ms in times} - self._weeks
@@ -123,6 +125,7 @@ class Shipper:
             postgres_copy.make_partitions(self._db, {week := postgres_copy.week_of(now_ms), week + 1})
             if self._config.days:
                 postgres_copy.drop_partitions(self._db, now_ms - self._config.days * postgres_copy.DAY_MS)
+            self._stored_bytes = postgres_copy.stored_bytes(self._db)
             postgres_copy.analyze(self._db)
         except (errors.LockNotAvailable, errors.QueryCanceled):
             # Somebody reads the tables, maybe a backup that takes hours. Old partitions are dropped later.

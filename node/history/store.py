@@ -96,6 +96,7 @@ class HistoryStore:
         self._results_bytes = 0  # of the unwritten attempts
         self.copied: int | None = None
         """If the history also goes to PostgreSQL: up to which row it is there (node/history/shipper_keeper.py)."""
+        self.copy_bytes = 0  # the size of the history in PostgreSQL; 0: unknown
         self.uncopied_since_ms = 0
         """Since when rows wait to be copied; 0: none do."""
         self.dropped = 0

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 
 import msgspec
 
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.api import LocalStatus, NodeApi
 
 LOW_SHARE = 0.05
@@ -30,6 +33,20 @@ def _look(places: Mapping[str, str]) -> dict[str, tuple[int, int]]:
             continue  # the node says elsewhere that it cannot use its directory
         found[use] = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
     return found
+
+
+async def stored_bytes(node: NodeApi, has_log: bool) -> dict[str, int]:
+    """Returns the size of each store that grows with the tasks, as far as this node can tell."""
+    found = {"postgres_history": node.records.copy_bytes}
+    if has_log:
+        with suppress(LogUnusable):
+            found["log"] = await node.with_log(
+                lambda log: log.stored_bytes() if isinstance(log, TableLog) else 0
+            )
+    if directory := node.counts.disks.get("node"):
+        with suppress(OSError):
+            found["history"] = await asyncio.to_thread(os.path.getsize, os.path.join(directory, "history.db"))
+    return {store: size for store, size in found.items() if size}
 
 
 async def status_with_disks(node: NodeApi) -> LocalStatus:

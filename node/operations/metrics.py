@@ -17,7 +17,7 @@ from oncekeeper.host.systems import rss_bytes
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LocalStatus, NodeApi
 from oncekeeper.node.operations.backlog import backlogs, positions_of, total
-from oncekeeper.node.operations.disks import disks
+from oncekeeper.node.operations.disks import disks, stored_bytes
 from oncekeeper.node.operations.oldest import oldest_waiting
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.operations.workers import worker_rows
@@ -50,6 +50,7 @@ async def gather(node: NodeApi) -> Found:
         **_of_ledger(node, now_ms),
         **_of_node(node, status),
         **_of_remote_workers(node, status),
+        "stored_bytes": await stored_bytes(node, has_log=bool(backlog)),
         "disk_free_bytes": {use: free for use, (free, _) in found.items()},
         "disk_size_bytes": {use: size for use, (_, size) in found.items()},
     }

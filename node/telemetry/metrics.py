@@ -146,6 +146,7 @@ counter   schedule_missed_total{schedule}           firings that `catch_up` left
 counter   schedule_skipped_total{schedule}          firings that `overlap` left out (the same on all nodes)
 gauge     schedule_held_seconds{schedule}           how long one task has held it back (the same on all nodes)
 gauge     start_time_seconds                        when the node started
+gauge     stored_bytes{store}                       size of the `log` (not Kafka), `history` and `postgres_history`
 counter   suspects_total{reason}                    tasks that became suspects (the same on all nodes)
 gauge     takes_work                                1 if the node takes tasks
 histogram task_duration_seconds{handler}            how long tasks ran; short ones count with their batch's mean

@@ -43,6 +43,7 @@ def on_doubt_of(runner: TaskRunner) -> Any:
             check.ask
         )  # also for checks.sql: Celery's retry is a new task, which the mark does not stop
         check.verify = getattr(given, "verify", None)
+        check.with_marks = getattr(given, "with_marks", None)
         check.prepare_marks = getattr(given, "prepare_marks", None)
         return check
     if callable(given):
@@ -62,6 +63,7 @@ class CeleryCheck:
         self._ask = ask
         self.verify: Callable[[Any], None] | None = None
         """As in the user's strategy: it refuses a set-up that cannot work, when the application is loaded."""
+        self.with_marks: Callable[[Any], None] | None = None
         self.prepare_marks: Callable[[], None] | None = None
 
     def recording(self, task: CurrentTask) -> AbstractContextManager[object]:

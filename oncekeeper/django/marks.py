@@ -22,7 +22,7 @@ from typing import Any
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 
 from oncekeeper.context import CurrentTask
-from oncekeeper.databases import MarkedRun, MarkTable, Witness, cluster_of_marks
+from oncekeeper.databases import Execute, MarkedRun, MarkTable, Witness, cluster_of_marks
 from oncekeeper.django.conf import read_settings
 from oncekeeper.django.database import DjangoDatabase
 from oncekeeper.django.isolation import is_testing
@@ -81,8 +81,11 @@ class DjangoMarks:
         return MarkTable(TABLE, self._database.dialect, "" if is_testing() else cluster_of_marks())
 
     def prepare_marks(self) -> None:
+        self.with_marks(lambda execute, marks, _: self._witness.renew(execute, marks))
+
+    def with_marks(self, work: Callable[[Execute, MarkTable, str], object]) -> None:
         with self._database.borrowed():
-            self._witness.renew(self._database.execute, self._marks)
+            work(self._database.execute, self._marks, self._using)
 
     @contextmanager
     def recording(self, task: CurrentTask) -> Iterator[None]:

@@ -165,13 +165,17 @@ class SqlMarks:
 
     def prepare_marks(self) -> None:
         """Makes the table and its witness, also if this process has seen them before."""
+        self.with_marks(lambda execute, marks, _: self._witness.renew(execute, marks))
 
-        def prepare(engine: sa.Engine) -> None:
+    def with_marks(self, work: Callable[[Execute, MarkTable, str], object]) -> None:
+        """Calls ``work`` outside of any task, with the table and a name of its database."""
+
+        def connected(engine: sa.Engine) -> None:
             self._create(engine)
             with engine.connect() as connection:
-                self._witness.renew(self._each_alone(connection), self._marks)
+                work(self._each_alone(connection), self._marks, str(engine.url.set(query={})))
 
-        self._with_engine(prepare)
+        self._with_engine(connected)
 
     def took_effect(self, task: CurrentTask, arguments: Mapping[str, Any]) -> bool | Found | None:
         """Returns whether the task has a mark; None if the database does not answer, or if the mark says that the
@@ -270,7 +274,7 @@ class SqlMarks:
         has read cannot wait for its turn to write."""
 
         def execute(statement: str, *parameters: Mapping[str, Any]) -> Sequence[Sequence[Any]]:
-            writes = transactions.first_word(statement) == "INSERT"
+            writes = transactions.first_word(statement) != "SELECT"
             with connection.begin() as transaction:
                 if self._sqlite and writes:
                     self._begin_immediate(connection)

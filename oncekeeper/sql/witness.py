@@ -22,6 +22,7 @@ Earlier releases ignore these rows, because the id of a cluster never begins wit
 from __future__ import annotations
 
 import math
+import os
 import time
 from contextlib import suppress
 from typing import NamedTuple
@@ -56,7 +57,7 @@ class _Reach(NamedTuple):
 class Witness:
     """Keeps the witnesses of one table. Safe for threads: at worst, two of them insert a witness each.
 
-    ``execute`` must commit each INSERT, and must not belong to a handler's transaction."""
+    ``execute`` must commit each write, and must not belong to a handler's transaction."""
 
     def __init__(self) -> None:
         self._reach: _Reach | None = None
@@ -91,6 +92,22 @@ class Witness:
         self._reach = reach
         return reach
 
+    def disown(self, execute: Execute, marks: MarkTable, age_ms: int, at: object) -> None:
+        """Lets no witness vouch for attempts that are older than ``age_ms``. ``at``: marks before this time of the
+        database will be deleted."""
+        since_ms = wall_ms() - age_ms
+        while (reach := self.renew(execute, marks)).since_ms < since_ms:
+            # An INSERT would be wrong if somebody has just emptied the table. The new key voids the witnesses of
+            # fences, also one that a worker is inserting now.
+            key = f"{reach.key.partition(' ')[0]} {since_ms}-{os.urandom(4).hex()}"
+            execute(
+                f'UPDATE {marks.name} SET task_id = :key, fence = :since, "at" = :at'
+                " WHERE cluster = :time AND task_id = :old",
+                {"key": key, "since": since_ms, "at": at, "time": _OF_TIME, "old": reach.key},
+            )
+            if self.renew(execute, marks).key == reach.key:
+                raise OncekeeperError(f"an UPDATE of {marks.name} has no effect")
+
     def vouch(self, execute: Execute, marks: MarkTable, task: CurrentTask) -> None:
         """Raises OncekeeperError if the table may have lost the mark of this attempt. Call it after the search for
         the mark, because the table may also be emptied in between."""
@@ -98,7 +115,8 @@ class Witness:
         if task.claimed_ms is not None and task.claimed_ms < reach.since_ms and task.fence < reach.fence:
             raise OncekeeperError(
                 f"the table {marks.name} has no mark of this task, but it may have lost one. It is complete only "
-                f"since {time_text(reach.since_ms)}, because it was made, emptied or restored"
+                f"since {time_text(reach.since_ms)}, because it was made, emptied or restored, or old marks "
+                "were deleted"
             )
 
 

@@ -275,3 +275,19 @@ def test_without_an_outbox_as_on_mysql_a_task_is_stored_after_the_commit(tmp_pat
     project.append("mysite/settings.py", "del ROOT_URLCONF\n")
     assert "(oncekeeper.W001)" in project.manage("check", "--fail-level", "WARNING", expect=1)
     assert project.script(WITHOUT_OUTBOX).splitlines() == ["at once", "commit", "committed"]
+
+
+@NIGHTLY
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+def test_old_marks_can_be_trimmed(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    database = database_of(kind, request, tmp_path)
+    project = DjangoProject.of_site(tmp_path, database)
+    project.script(
+        "from django.core.management import call_command; call_command('migrate')\n"
+        "from django.db import connection\n"
+        "for row in (['old', '2001-01-01 00:00:00'], ['new', '2999-01-01 00:00:00']):\n"
+        "    connection.cursor().execute(\"INSERT INTO oncekeeper_effects VALUES ('c', %s, 5, %s, false)\", row)"
+    )
+    said = project.manage("oncekeeper", "tables", "oncekeeper.django:app", "--trim", "90d")
+    assert "oncekeeper_effects in default: 1 deleted, 1 kept" in said
+    assert project.query("SELECT task_id FROM oncekeeper_effects WHERE cluster = 'c'") == [("new",)]

@@ -362,3 +362,12 @@ def test_a_recovery_learns_which_tasks_have_finished_and_when(task: ShipperConfi
     assert Counter(each for ids, _ in found for each in ids) == Counter(
         [*range(1, 4001), 1 << 50, (1 << 50) + 1, done]
     )
+
+
+def test_a_shipper_tells_the_size_of_the_history(task: ShipperConfig) -> None:
+    record(task, range(1, 6))
+    sizes = []
+    for _ in range(2):
+        with closing(Shipper(task)) as shipper:
+            sizes.append(list(shipper.copy())[-1].stored_bytes)
+    assert 0 < sizes[0] < sizes[1]

@@ -436,3 +436,9 @@ def test_the_wal_is_copied_into_the_file_only_while_nobody_can_write(
     )
     for log in logs:
         log.close()
+
+
+def test_the_size_of_the_log_is_that_of_its_file(tmp_path: Path, log: EmbeddedLog) -> None:
+    log.append([run(1, 1000)])
+    sql(tmp_path, "PRAGMA wal_checkpoint(TRUNCATE)")
+    assert log.stored_bytes() == log.file.stat().st_size

@@ -66,3 +66,9 @@ def test_tasks_wait_for_missing_keys(url: str, tmp_path: Path) -> None:
         return PostgresLog(parse_url(url), create=True, partitions=4, cluster_id="c1", ring=ring)
 
     tasks_wait_for_missing_keys(open_log, tmp_path)
+
+
+def test_the_size_of_the_log_grows_with_its_tasks(log: PostgresLog) -> None:
+    before = log.stored_bytes()
+    log.append([run(1, 1000)])
+    assert 0 < before < log.stored_bytes()

@@ -38,7 +38,9 @@ def check(promtool: str, *arguments: str | Path, text: str = "") -> None:
 async def test_a_node_tells_all_metrics_in_prometheus_own_words(
     node: FakeNode, call: Caller, tmp_path: Path, promtool: str
 ) -> None:
-    node.counts.disks = {"log": str(tmp_path)}
+    node.counts.disks = {"log": str(tmp_path), "node": str(tmp_path)}
+    (tmp_path / "history.db").write_bytes(b"rows")
+    node.records.copy_bytes = 8192
     node.counts.certificate_ends_s = 1_900_000_000
     node.records.uncopied_since_ms = 1_800_000_000_000
     node.handler_stats = {"shop.charge": HandlerStats()}
@@ -56,6 +58,7 @@ async def test_a_node_tells_all_metrics_in_prometheus_own_words(
     assert {row["state"]: row["value"] for row in shown["ledger_tasks"]}["held"] == 1
     assert shown["task_duration_seconds"] == [{"handler": "shop.charge", "value": {"count": 10, "sum": 2.0}}]
     assert (shown["tasks_waiting"], shown["raft_is_leader"]) == (0, 1)
+    assert {row["store"] for row in shown["stored_bytes"]} == {"log", "history", "postgres_history"}
     assert shown["tasks_appended_total"] == 3
     check(promtool, "check", "metrics", text=text)
     assert f'{PREFIX}http_requests_total{{route="submit",status="200"}} 1' in text

@@ -899,7 +899,7 @@ async def test_a_cluster_in_memory_takes_the_rows_of_an_async_engine(tmp_path: P
     assert ran == [7]
 
 
-def test_the_command_creates_the_tables_that_the_metadata_has(
+def test_the_command_creates_the_tables_that_the_metadata_has_and_trims_the_marks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
@@ -910,3 +910,10 @@ def test_the_command_creates_the_tables_that_the_metadata_has(
     monkeypatch.syspath_prepend(tmp_path)
     assert [run(["tables", "with_tables:app", "--app-dir", str(tmp_path)]) for _ in range(2)] == [0, 0]
     assert sa.inspect(sa.create_engine(url)).get_table_names() == sorted(tables.metadata.tables)
+    trim = ["tables", "with_tables:app", "--app-dir", str(tmp_path), "--trim"]
+    with sa.create_engine(url, isolation_level="AUTOCOMMIT").connect() as db:
+        db.exec_driver_sql(
+            "INSERT INTO oncekeeper_effects VALUES ('c', '1', 5, '2001-01-01 00:00:00', false)"
+        )
+        count = sa.text("SELECT count(*) FROM oncekeeper_effects WHERE cluster = 'c'")
+        assert [(run([*trim, age]), db.scalar(count)) for age in ("30d", "31d")] == [(1, 1), (0, 0)]

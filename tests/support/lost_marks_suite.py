@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from oncekeeper import App, CurrentTask, OncekeeperError, checks, tables
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.testing import InMemoryCluster
-from oncekeeper.sql import witness
+from oncekeeper.sql import trimming, witness
 
 LOST = "made, emptied or restored"
 HOUR_MS = 3_600_000
@@ -129,3 +129,39 @@ def test_a_table_of_an_earlier_release_is_as_old_as_its_marks(shop):
     shop.sql(f"INSERT INTO marks VALUES ('c', '1', 5, {at}, false)")
     now_ms = witness.wall_ms()
     assert [shop.answer(9, now_ms - hours * HOUR_MS) for hours in (1, 3)] == [False, None]
+
+
+@pytest.mark.parametrize("has_witnesses", [True, False])
+def test_at_no_moment_of_a_trim_is_a_deleted_mark_taken_for_no_effect(shop, monkeypatch, has_witnesses):
+    monkeypatch.setattr(trimming, "ROWS", 2)
+    now_ms, day_ms = witness.wall_ms(), 24 * HOUR_MS
+    is_sqlite = shop.engine.dialect.name == "sqlite"
+    ago = ("datetime('now', '-{} days')" if is_sqlite else "now() - interval '{} days'").format
+    shop.make_table()
+    for number, days, partial in (
+        (1, 200, False),
+        (2, 89, False),
+        (3, 150, True),
+        (4, 91, False),
+        (99, 100, False),
+    ):
+        shop.sql(f"INSERT INTO marks VALUES ('', '{number}', 50, {ago(days)}, {partial})")
+    if has_witnesses:
+        shop.run(5, fence=40, claimed_ms=now_ms - 120 * day_ms)
+    answers, results = [], []
+
+    def trim(execute, marks, _):
+        def and_ask(*statement):
+            rows = execute(*statement)
+            answers.append(shop.answer(50, now_ms - 100 * day_ms))
+            return rows
+
+        results.append(trimming.trim(and_ask, marks, 90 * day_ms))
+
+    for _ in range(2):
+        shop.check.with_marks(trim)
+    assert list(dict.fromkeys(answers)) == [True, None]
+    assert results == [(3, 2 + has_witnesses), (0, 2 + has_witnesses)]
+    assert shop.answer(60, now_ms - 89 * day_ms) is False
+    shop.sql(f"DELETE FROM marks WHERE at < {ago(160)}")  # an old script must not undo what the witness says
+    assert shop.answer(50, now_ms - 100 * day_ms) is None

@@ -213,6 +213,9 @@ class EmbeddedLog(TableLog):
 
     # --- reading --------------------------------------------------------------------------------------------
 
+    def stored_bytes(self) -> int:
+        return int(self._rows("PRAGMA page_count")[0][0] * self._rows("PRAGMA page_size")[0][0])
+
     def _query(self, statement: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
         """Runs a query and returns its cursor. A reader waits only while SQLite recovers the log after a crash."""
         deadline = time.monotonic() + self._lock_timeout_ms / 1000

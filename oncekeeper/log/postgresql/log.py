@@ -279,6 +279,14 @@ class PostgresLog(TableLog):
                     return self._rows(statement, values)
             raise LogUnusable(self._text(error)) from error
 
+    def stored_bytes(self) -> int:
+        statement = (
+            "SELECT sum(pg_total_relation_size(oid)) FROM pg_catalog.pg_class"
+            " WHERE relname IN ('batches', 'keys', 'aside', 'delayed') AND relnamespace ="
+            " (SELECT relnamespace FROM pg_catalog.pg_class WHERE oid = (SELECT tableoid FROM meta LIMIT 1))"
+        )
+        return int(self._rows(statement)[0][0])
+
     def _containing(self, text: bytes) -> tuple[str, object]:
         return "message LIKE ?", b"%" + text.replace(b"\\", b"\\\\").replace(b"_", b"\\_") + b"%"
 

@@ -108,6 +108,10 @@ class TableLog:
         the transaction."""
         raise NotImplementedError
 
+    def stored_bytes(self) -> int:
+        """Returns the size of all tables of the log, with their indexes. Raises LogUnusable."""
+        raise NotImplementedError
+
     def _snapshot(self) -> AbstractContextManager[None]:
         """All reads inside of this context see the log at the same moment."""
         raise NotImplementedError
