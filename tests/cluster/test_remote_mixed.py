@@ -64,7 +64,7 @@ SHOP = """
 from oncekeeper import App
 app = App("shop")
 @app.task(per="account", ordered=True, keep_result=True)
-def pay(account: str, number: int) -> int:
+def pay(account: str, number: int, text: str = "") -> int:
     with open("paid.txt", "a") as paid:
         print(number, file=paid)
     if number < 3:
@@ -92,7 +92,7 @@ def test_nodes_and_workers_may_be_upgraded_in_any_order(tmp_path, of_nodes, of_w
         with subprocess.Popen(command, cwd=far.project, env=far.environment) as worker:
             try:
                 eventually("the worker is there", lambda: bool(nodes.ask("workers")["workers"]))
-                submit = "from shop import pay; print(pay.submit('ann', 1).result(60))"
+                submit = "from shop import pay; print(pay.submit('ann', 1, 'x' * 500_000).result(60))"
                 assert far.run(far.python, "-c", submit) == "1\n"
                 eventually("all are executed", lambda: nodes.ask("status")["tasks"]["executed"] == 3)
             finally:

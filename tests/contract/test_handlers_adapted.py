@@ -56,6 +56,7 @@ ADAPTERS = {
         (*MISHAPS, "Reject"),
     ),
 }
+CHECKED = {"own, checked": of_flask("checked"), "django, checked": of_django("time_out")}
 BUT_CELERY = [name for name in ADAPTERS if name != "celery"]
 
 
@@ -69,7 +70,7 @@ class Workers:
 
     def run(self, name: str, deed: str, ttr_ms: int = 0) -> tuple[Ended, object, list[str]]:
         """Returns how the task ended, its result, and what it has noted."""
-        return self._loop.run(self._run(ADAPTERS[name], deed, ttr_ms))
+        return self._loop.run(self._run((ADAPTERS | CHECKED)[name], deed, ttr_ms))
 
     async def _run(self, adapter: Adapter, deed: str, ttr_ms: int) -> tuple[Ended, object, list[str]]:
         if (module := adapter.module) not in self._benches:
@@ -151,3 +152,8 @@ def test_in_celery_an_error_is_final_and_a_doubt_stays_one(workers: Workers) -> 
 @pytest.mark.parametrize("name", ["own, async", "django, async"])
 def test_a_coroutine_is_cancelled_at_its_time_to_run(workers: Workers, name: str) -> None:
     assert workers.run(name, "sleeps", ttr_ms=1000) == (Ended.TIMED_OUT, None, ["cancelled"])
+
+
+@pytest.mark.parametrize("name", CHECKED)
+def test_after_a_timeout_the_check_decides_in_a_context_of_its_own(workers: Workers, name: str) -> None:
+    assert [workers.run(name, deed)[0] for deed in ("effect", "nothing")] == [Ended.DONE, Ended.RAISED]

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 from tests.support.seeing_app import DEEDS
@@ -77,3 +78,12 @@ async def do_async(deed: str) -> Any:
     except asyncio.CancelledError:
         note("cancelled")
         raise
+
+
+def time_out(deed: str) -> None:
+    note(deed)
+    raise TimeoutError
+
+
+def has_effect(deed: str) -> bool:
+    return "effect" in Path(os.environ[NOTES]).read_text()

@@ -3,7 +3,7 @@
 import django
 from django.conf import settings
 
-from tests.support.adapted.deeds import do, do_async, fail_if_planned
+from tests.support.adapted.deeds import do, do_async, fail_if_planned, has_effect, time_out
 
 settings.configure(
     INSTALLED_APPS=["oncekeeper.django", "django_tasks"],
@@ -15,7 +15,9 @@ django.setup()
 from django_tasks import signals, task  # noqa: E402
 
 from oncekeeper.django import app  # noqa: E402
+from oncekeeper.django.backend import task_options  # noqa: E402
 
+task(task_options(check=has_effect, absent_after=0)(time_out))
 task(do)
 task(do_async)
 signals.task_finished.connect(lambda **_: fail_if_planned("signal"), weak=False)
