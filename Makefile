@@ -62,7 +62,7 @@ real: $(STAMP)
 # They may wait for a processor for minutes, so they have no time limit. The test of our types uses mypy's cache.
 .PHONY: timeless of-types
 timeless: $(STAMP)
-	$(BIN)/python -m pytest -q --timeout=0 $(OF_SIMULATION) tests/property
+	$(BIN)/python -m pytest -q $(SIDE_BY_SIDE) --timeout=0 $(OF_SIMULATION) tests/property
 of-types: mypy
 	$(BIN)/python -m pytest -q --timeout=0 $(OF_TYPES)
 

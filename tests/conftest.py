@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import inspect
 import os
 import re
@@ -23,6 +24,10 @@ from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 from oncekeeper.node.coordinator.slices import TaskSlice
 
 TaskSlice.checks_moves = True
+
+# A process of pytest has millions of objects that stay. At Python's pace, the garbage collector would look at them
+# again and again.
+gc.set_threshold(50_000, 20, 20)
 
 # A machine that is slow, or has other work, is no fault of what is tested.
 # `make test` draws its examples from a fixed seed, as the simulation does, and `make nightly` draws new ones.
@@ -81,6 +86,10 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> object:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if hasattr(config, "workerinput"):
         items.sort(key=goes_later)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
 
 
 def goes_later(item: pytest.Item) -> bool:
