@@ -64,6 +64,7 @@ FIRST = {
     "recovery-forgets-the-order": 4,
     "removed-still-votes": 53,
     "ruled-has-started": 2,
+    "runs-after-its-grace": 17,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,
     "stored-tail-goes-first": 0,

@@ -3,7 +3,7 @@ prefer those that run a task."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from oncekeeper.chaos.simulation.faults.aimed_at_evidence import AimedAtEvidence
@@ -172,12 +172,16 @@ class AimedAtWorkers(AimedAtEvidence):
     def _claimed_twice(self, until: float) -> None:
         """The log has the same task in all partitions, as after submits whose outcome was unknown. So several
         nodes claim it for a worker at the same moment."""
+        self._submit_to("slow", range(PARTITIONS))
+
+    def _submit_to(self, handler: str, partitions: Sequence[int]) -> None:
+        """Appends one task to each of these partitions, with the same id."""
         world = self.world
         ids = Ids((), (self.random.randbytes(16),))
-        batch = TaskBatch(queue="default", handler="slow", ids=ids, bodies=(b"{}",))
+        batch = TaskBatch(queue="default", handler=handler, ids=ids, bodies=(b"{}",))
         world.judge.history.submit(ids, POLICY[batch.handler], t_ns=world.judge.t_ns)
-        world.seen_appended(lambda: world.log.append_to([(each, batch) for each in range(PARTITIONS)]))
-        world.wake(frozenset(range(PARTITIONS)))
+        world.seen_appended(lambda: world.log.append_to([(each, batch) for each in partitions]))
+        world.wake(frozenset(partitions))
 
     # --- connections --------------------------------------------------------------------------------------------
 

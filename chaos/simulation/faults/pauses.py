@@ -7,10 +7,10 @@ from functools import partial
 
 from oncekeeper.chaos.simulation.faults.aimed_at_workers import AimedAtWorkers
 from oncekeeper.chaos.simulation.faults.strikes import Healer
+from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.worker.messages import Work
 
 ABSENT, ALL_SLEEP = "a holder is absent", "all machines sleep"
-LONG = ("wire", "wire", "crunch")
 
 
 class Pauses(AimedAtWorkers):
@@ -28,7 +28,9 @@ class Pauses(AimedAtWorkers):
     def _beside_long_tasks(self, strike: Callable[[str, float], Healer | None], until: float) -> Healer:
         world, scheduler = self.world, self.world.scheduler
         world.long_work += 1
-        world.favoured += LONG
+        for partition in self.random.sample(range(PARTITIONS), 2):
+            for handler in self.random.choice((("wire",), ("wire", "crunch"), ("wire", "count"))):
+                self._submit_to(handler, (partition,))
 
         def begun(host: str, work: Work) -> None:
             if work.handler == "wire":
@@ -49,8 +51,6 @@ class Pauses(AimedAtWorkers):
         def heal() -> None:
             stop_watching()
             world.long_work -= 1
-            for name in LONG:
-                world.favoured.remove(name)
 
         return heal
 
