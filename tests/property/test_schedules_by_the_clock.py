@@ -93,7 +93,7 @@ def disagreements(name: str, change: int) -> Iterator[str]:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("years", [(2027, 2027), pytest.param((1973, 2037), marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("years", [(year, year + 4) for year in range(1973, 2038, 5)], ids=str)
 def test_lines_fire_as_the_clock_says_around_each_change_in_each_zone(years: tuple[int, int]) -> None:
     found = list(changes(*years))
     assert len(found) > 30
