@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -45,14 +44,14 @@ def tls_advice(error: Exception) -> str:
 
 def unused_proxy(address: str, has_tls: bool) -> str:
     """Returns a sentence if the environment names a proxy for this HOST:PORT; otherwise ""."""
-    names = ("HTTPS_PROXY" if has_tls else "HTTP_PROXY", "ALL_PROXY")
-    name = next((each for name in names for each in (name, name.lower()) if os.environ.get(each)), "")
-    if not name or address.startswith(("127.", "localhost:", "[::1]")):
+    if address.startswith(("127.", "localhost:", "[::1]")):
         return ""
-    from urllib.request import proxy_bypass  # not at the top: it is slow to import
+    from urllib.request import getproxies_environment, proxy_bypass  # not at the top: it is slow to import
 
-    if proxy_bypass(address):
+    schemes = getproxies_environment().keys() & {"https" if has_tls else "http", "all"}
+    if not schemes or proxy_bypass(address):
         return ""
+    name = f"{max(schemes).upper()}_PROXY"
     return (
         f"{name} is not used: Oncekeeper connects directly, so {address} must be reachable without that proxy"
     )
