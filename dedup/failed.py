@@ -49,6 +49,11 @@ class FailedMap:
     def _prefixes(self) -> bitarray:
         return clear_bits(1 << _PREFIX_BITS)
 
+    @property
+    def size(self) -> int:
+        """How many bytes all entries have."""
+        return self._runs.size + self._keys.size
+
     def get(self, task_id: TaskId) -> Failure | None:
         return self.spans(ids_of((task_id,)))[0][1]
 

@@ -48,6 +48,10 @@ class SortedRecords:
         self._oldest = untracked([_NEVER])  # the earliest time in each page
         self._none_before = _NEVER  # saves looking at each page
 
+    @property
+    def size(self) -> int:
+        return sum(map(len, self._pages))
+
     def get(self, name: bytes) -> bytes | None:
         page = self._pages[bisect_right(self._bounds, name)]
         if name not in page:  # much faster than decoding it

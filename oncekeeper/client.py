@@ -357,8 +357,8 @@ class Client(TaskQueries, OwnedWrites):
         """Returns whether a task with this idempotency key was submitted to the queue. It may have ended.
 
         ``since``: the caller cares only about submits after this time. If that is less than an hour ago, a client
-        that can look up keys in the log needs no node. Otherwise it asks one, which knows keys for 35 days; on
-        Kafka only from the task's start on. Raises SubmitFailed or ClusterUnreachable.
+        that can look up keys in the log needs no node. Otherwise it asks one, which knows keys for `keys_keep_ms`;
+        on Kafka only from the task's start on. Raises SubmitFailed or ClusterUnreachable.
         """
         task_id = keyed_id(queue, key)
         if self.has_marks:  # the same logs can look up keys

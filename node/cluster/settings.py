@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from oncekeeper.log.plugins import LogAddress
 
 DAY_MS = 86_400_000
+KEYS_KEEP_MS = 35 * DAY_MS
 APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
 DELAY_STEPS = ("before_defer", "after_defer", "after_fetch", "before_drop", "after_drop")
@@ -108,6 +109,9 @@ class NodeConfig:
     schedule_late_ms: int = setting(30_000, "a firing that is later than this is missed", 0, 86_400_000)
     drain_ms_max: int = setting(3_600_000, "how long a stopping node lets running tasks finish", 0, 3_600_000)
     log_keep_ms: int = setting(DAY_MS, "how long committed tasks stay in the log", 0)
+    keys_keep_ms: int = setting(
+        KEYS_KEEP_MS, "how long keys are remembered; the longest of all nodes counts", 7 * DAY_MS, 3650 * DAY_MS
+    )
     history_keep_ms: int = setting(7 * DAY_MS, "how long the node's file keeps the history of a task", 0)
     history: str = setting("", "postgresql://… that also keeps the history; a password in it is never shown")
     history_days: int = setting(365, "how many days PostgreSQL keeps the history; 0: for ever", 0, 36_500)
@@ -115,7 +119,7 @@ class NodeConfig:
     log_executed: bool = setting(False, "whether executed tasks have lines in the node's log, as failed ones do")
     crash_at: str = setting("", "for tests: kill this node at STEP, or with STEP:N the Nth time there")
     ledger_version_max: int = setting(0, "keeps the ledger at this version, for a way back to an older release", 0)
-    journal_entries_max: int = setting(100_000, "Raft log entries after which a snapshot shortens the journal", 100)
+    journal_entries_max: int = setting(100_000, "Raft log entries between snapshots; more for large ledgers", 100)
     record_history: str = setting("", "for tests: a file that records the ledger's requests and answers")
     claims_unseen: bool = setting(False, "for tests: claim even tasks that the local ledger shows as taken")
     # fmt: on
@@ -191,6 +195,12 @@ def check_together(config: NodeConfig) -> None:
         raise ConfigError(
             "cpu_workers=0 and io_workers=0 leave nothing to run tasks: set one of them, or consumes=false",
             "cpu_workers",
+        )
+    if config.keys_keep_ms < min(KEYS_KEEP_MS, 2 * config.log_keep_ms):
+        raise ConfigError(
+            f"keys_keep_ms={config.keys_keep_ms} must be at least twice log_keep_ms={config.log_keep_ms}, or 35 "
+            "days: the ledger must know whether the tasks in the log have run",
+            "keys_keep_ms",
         )
     _check_exposure(config)
     if config.raft == config.http:

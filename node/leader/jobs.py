@@ -14,6 +14,7 @@ from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.leader.delay_cleaner import DelayCleaner
+from oncekeeper.node.leader.key_keeper import KeyKeeper
 from oncekeeper.node.leader.log_cleaner import LogCleaner
 from oncekeeper.node.leader.member_keeper import MemberKeeper
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
@@ -71,7 +72,8 @@ class LeaderJobs:
             ledger, disk, is_leader=self.leads, barrier=barrier, wake=parts.wake.wake
         )
         self.delay_cleaner = DelayCleaner(ledger, disk, is_leader, barrier)
-        self._log_cleaner = LogCleaner(log, config.log_keep_ms, clock, is_leader, has_log, notes)
+        self._log_cleaner = LogCleaner(ledger, log, config.log_keep_ms, clock, is_leader, has_log, notes)
+        self._keys = KeyKeeper(ledger, config.node_id, config.keys_keep_ms, parts.roster, requests.propose)
         self._renewer = MemoryRenewer(ledger, log, requests.propose, self.leads, clock.wall_ms)
         self.merges = MergeLister(ledger, log, requests.propose, self.leads, look_at_outbox, spawn)
         self.versions = VersionRaiser(ledger, parts.roster, proposer, is_leader)
@@ -103,6 +105,7 @@ class LeaderJobs:
             self._log_cleaner,
             self.versions,
             self.members,
+            self._keys,
         ):
             self._spawn(job.run())
 

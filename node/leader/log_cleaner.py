@@ -11,13 +11,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from attrs import define
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import HostedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import RESULTS_KEPT_MS, ForgetfulLog, HostedLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import Clock, LogPart
+from oncekeeper.raft.ledger.ledger import Ledger
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -31,6 +34,7 @@ NOTE: Final = "log upkeep"
 class LogCleaner:
     """``has_log``: whether this node reaches the log. If it does not, another note says so."""
 
+    _ledger: Ledger
     _log: LogPart
     _keep_ms: int
     _clock: Clock
@@ -58,6 +62,8 @@ class LogCleaner:
                 self._risks = await self._log.look(_risks)
             self._turns += 1
             await self._log.run(lambda log: log.retain(self._keep_ms, now_ms))
+            if (kept_ms := results_kept_ms(self._ledger)) < RESULTS_KEPT_MS:
+                await self._log.run(partial(_drop_results, now_ms - kept_ms))
         except (Unsent, UnknownAppend, LogUnusable) as error:
             self._failures += 1
             if self._failures > 1:  # A single one may be a restart of the server.
@@ -72,6 +78,11 @@ class LogCleaner:
         elif text != self._notes.get(NOTE):
             self._notes[NOTE] = text
             _log.warning("%s", text)
+
+
+def _drop_results(before_ms: int, log: TaskLog) -> None:
+    if isinstance(log, ForgetfulLog):
+        log.drop_results(before_ms)
 
 
 def _risks(log: TaskLog) -> str:

@@ -1,6 +1,6 @@
 """Renews the records that waiting tasks will need, before they expire. Only the Raft leader does this.
 
-The ledger and the log forget after 35 days, but a task may wait for a year: for its time, for other tasks, for its
+The ledger and the log forget after weeks, but a task may wait for a year: for its time, for other tasks, for its
 queue, or for a person. When it goes on, it needs
 
 - from the ledger: how the tasks before it have ended (``after``). An id that it does not know proves nothing,
@@ -33,7 +33,6 @@ from oncekeeper.log.children import ChildLog, children_of, link_ids, list_id, ma
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
-    RESULTS_KEPT_MS,
     AgingLog,
     Fetched,
     OnceLog,
@@ -46,6 +45,7 @@ from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.flows import parents_in
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.coordinator.flow_walk import FlowTasks
+from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import LogPart
 from oncekeeper.raft.ledger.commands import Command, Outcome, Renew
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -62,8 +62,6 @@ PAGE_ROWS = 256
 PAGE_BYTES = 4 << 20
 IDS_AT_ONCE = 1_000
 SEEN_MAX = 10_000
-RESULTS_OLD_MS = RESULTS_KEPT_MS // 5
-"""Results are deleted by the wall clock, which also runs while the cluster is down. So they are renewed early."""
 IN_LOG_MS = 86_400_000
 """Tasks that have waited in the log for less than this are an ordinary backlog, and are not read."""
 _FOR_EVER_MS = 1 << 60
@@ -191,10 +189,14 @@ class MemoryRenewer:
         if isinstance(log, ChildLog):
             ids = dict.fromkeys((*tasks, *leads.values()))
             records = ids_of((*map(list_id, ids), *link_ids(leads)))
-            if old := log.kept_lists(records, self._wall_ms() - RESULTS_OLD_MS):
+            if old := log.kept_lists(records, self._old_before_ms()):
                 log.keep_lists(old)
             if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
                 self._renew_results(ids_of(mark_ids(ids)), log)
+
+    def _old_before_ms(self) -> int:
+        """Results are deleted by the wall clock, which also runs while the cluster is down. So we renew early."""
+        return self._wall_ms() - results_kept_ms(self._ledger) // 5
 
     def _started(self, ids: Ids, has_run: bool) -> Iterator[tuple[TaskId, int]]:
         """Yields the tasks that have run and may go on, each with the fence of its lost claim, or 0."""
@@ -214,7 +216,7 @@ class MemoryRenewer:
         old: list[TaskResult] = []
         size = 0
         for some in _parts(ids, LOADED_AT_ONCE):
-            found = log.old_results(some, self._wall_ms() - RESULTS_OLD_MS)
+            found = log.old_results(some, self._old_before_ms())
             old += found
             size += sum(len(each.text) for each in found)
             if size > PAGE_BYTES:

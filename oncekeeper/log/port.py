@@ -273,6 +273,15 @@ class AgingLog(ResultLog, Protocol):
 
 
 @runtime_checkable
+class ForgetfulLog(Protocol):
+    """A log that can delete results before RESULTS_KEPT_MS have passed."""
+
+    def drop_results(self, before_ms: int) -> None:
+        """Deletes the results that were stored before this time."""
+        ...
+
+
+@runtime_checkable
 class SealingLog(Protocol):
     """A log that can encrypt what it stores (oncekeeper/encryption/keyring.py)."""
 

@@ -319,6 +319,14 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
     ids: Ids
 
 
+class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
+    """Tells for how long a node wants executed keys to be remembered (raft/ledger/key_keeping.py). Version 7."""
+
+    node: str
+    keep_ms: int
+    nodes: tuple[str, ...]  # all nodes of the cluster
+
+
 class ForgetLeads(msgspec.Struct, frozen=True, array_like=True, tag="FL"):
     """The ledger need no longer know into which tasks these were merged (``ValueTable.ended``)."""
 
@@ -437,7 +445,8 @@ class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
-    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads | Abandon
+    | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
+    | KeepKeys | Abandon
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

@@ -33,6 +33,7 @@ from oncekeeper.raft.ledger.access import put_access
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Answer, Effects, Proposal, Rejected
 from oncekeeper.raft.ledger.invariants import check_invariants
+from oncekeeper.raft.ledger.key_keeping import keep_keys
 from oncekeeper.raft.ledger.leases import enlist, keep
 from oncekeeper.raft.ledger.reads import LedgerReads, TaskState
 from oncekeeper.raft.ledger.renewal import renew
@@ -81,6 +82,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Close: ledger_registry.close,
     c.Hold: ledger_registry.hold,
     c.Renew: renew,
+    c.KeepKeys: keep_keys,
     c.PutQueue: ledger_registry.put_queue,
     c.PutClass: ledger_registry.put_class,
     c.PutAccess: put_access,

@@ -20,6 +20,7 @@ from oncekeeper.raft.ledger.state import (
     Counts,
     Firing,
     HandlerClass,
+    KeyKeeping,
     LedgerSettings,
     LedgerState,
     Overlap,
@@ -32,6 +33,8 @@ from oncekeeper.raft.ledger.state import (
 )
 from oncekeeper.raft.ledger.suspects import open_claims, standing
 from oncekeeper.raft.ledger.value_table import ValueTable
+
+KEY_MEMORY_BYTES = 21
 
 
 class TaskState(msgspec.Struct, frozen=True):
@@ -323,8 +326,22 @@ class LedgerReads:
     @property
     def keys_kept_ms(self) -> int:
         """For how long the ledger surely remembers that a keyed task ran. 0: it has forgotten none so far."""
-        kept_ms = self._state.settings.keyed_retention_ms
-        return kept_ms if self._state.now_ms > kept_ms else 0
+        state = self._state
+        kept_ms = min(state.settings.keyed_retention_ms, state.now_ms - state.key_keeping.known_from_ms)
+        return kept_ms if state.now_ms > kept_ms else 0
+
+    @property
+    def key_keeping(self) -> KeyKeeping:
+        return self._state.key_keeping
+
+    @property
+    def executed_keys(self) -> int:
+        return self._state.executed.keyed_count
+
+    @property
+    def ended_bytes(self) -> int:
+        """About how much memory the executed keys and the failed tasks need."""
+        return KEY_MEMORY_BYTES * self.executed_keys + self._state.states.failed.size
 
     def is_fading(self, ids: Ids) -> bool:
         """Whether some of these ids ended so long ago that a Renew would keep them for longer."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.claims import Cancelled, Waiting
 from oncekeeper.dedup.ids import Ids, ids_of
+from oncekeeper.raft.ledger.key_keeping import shrink
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 
@@ -27,6 +28,7 @@ def retire(state: LedgerState, before_ms: int) -> None:
     step = state.now_ms // state.FORGET_STEP_MS
     is_new_step = step != before_ms // state.FORGET_STEP_MS
     if is_new_step:
+        shrink(state)
         note_ends(state)
         state.executed.retire(state.now_ms)
         state.values.retire(state.executed.generation_starts)

@@ -44,6 +44,7 @@ from oncekeeper.raft.ledger.state import (
     Access,
     Firing,
     HandlerClass,
+    KeyKeeping,
     LedgerSettings,
     LedgerState,
     NodeSeen,
@@ -96,9 +97,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     overlaps: tuple[tuple[str, Overlap], ...] = ()
     absent_sessions: tuple[Session, ...] = ()
     absent_leases: tuple[WorkerLease, ...] = ()
+    key_keeping: KeyKeeping = KeyKeeping()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (31, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (32, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 
@@ -195,6 +197,7 @@ def freeze(state: LedgerState) -> FrozenState:
         executed=memoryview(b""),
         firings=tuple(firing for _, firing in sorted(state.firings.items())),
         version=state.version,
+        key_keeping=state.key_keeping,
         limits=state.limits.row(),
         stopped=tuple(state.stopped.items()),
         access=tuple(sorted(state.access.items())),
@@ -271,6 +274,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.firings = {(firing.name, firing.at_ms): firing for firing in body.firings}
     state.tokens.load(body.proposers)
     state.executed = executed
+    state.key_keeping = body.key_keeping
     state.states.failed = failed
     state.numbers.update(numbers)
     state.limits.load(body.limits, body.places)

@@ -105,6 +105,14 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     firings_max: int = 4096  # decided firings of all schedules that may not be in the task log yet
 
 
+class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
+    """What ``keyed_retention_ms`` shall become (raft/ledger/key_keeping.py). Version 7."""
+
+    wishes: tuple[tuple[str, int], ...] = ()  # (node, ms) of the nodes that do not have the default
+    wanted_ms: int = LedgerSettings().keyed_retention_ms
+    known_from_ms: int = 0  # keys from before this time may have been forgotten under a shorter retention
+
+
 class Session(msgspec.Struct, frozen=True, array_like=True):
     """A live session. It lapses when ledger time reaches ``expires_ms``."""
 
@@ -267,6 +275,7 @@ class LedgerState:
         self.codes: dict[bytes, WorkerCode] = {}
         self.states = TaskStates()
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
+        self.key_keeping = KeyKeeping()
         self.open: dict[int, Held] = {}
         self.suspects: dict[str, Held] = {}  # by the node that had the claim
         self.suspects_version = 0  # grows with every change of a suspect

@@ -48,6 +48,7 @@ from oncekeeper.raft.ledger.commands import (
     Fact,
     ForgetLeads,
     Keep,
+    KeepKeys,
     Lapse,
     Proposal,
     PutAccess,
@@ -69,6 +70,8 @@ From version 6 on, the sessions that wait for limits have one order in all scope
 ledger remembers how attempts were lost (dedup/pasts.py), it forgets no task that waits for a retry, dead
 letters can be closed, tasks hold places for their values (raft/ledger/values.py), remote workers have leases
 (raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
+From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
+keys are remembered (raft/ledger/key_keeping.py).
 From version 7 on, claims outlast a pause of their holder (raft/ledger/absences.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
@@ -83,6 +86,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Keep: 6,
     Admit: 6,
     ForgetLeads: 6,
+    KeepKeys: 7,
     Abandon: 7,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""

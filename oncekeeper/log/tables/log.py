@@ -299,7 +299,7 @@ class TableLog:
         """Deletes batches that are completely below the committed position, were stored at least keep_ms ago, and
         have no delayed task. Also does the upkeep of the delayed tasks."""
         self.delays.draw_near(range(self._partitions), now_ms)
-        self._drop_results(now_ms - RESULTS_KEPT_MS)
+        self.drop_results(now_ms - RESULTS_KEPT_MS)
         before_ms = now_ms - keep_ms
         return sum(self._retention.sweep(*position, before_ms) for position in self.committed().items())
 
@@ -570,7 +570,7 @@ class TableLog:
             if not 0 < before_ms <= each.at_ms
         ]
 
-    def _drop_results(self, before_ms: int) -> None:
+    def drop_results(self, before_ms: int) -> None:
         """Deletes the results that were stored before this time."""
         while True:
             rows = self._rows("SELECT place, at_ms FROM aside WHERE place < 0 ORDER BY place DESC LIMIT 500")

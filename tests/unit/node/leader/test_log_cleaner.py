@@ -6,8 +6,13 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from oncekeeper.log.port import Unsent
+import pytest
+
+from oncekeeper.log.memory import MemoryLog
+from oncekeeper.log.port import ReturnMark, Unsent
+from oncekeeper.node.cluster.settings import DAY_MS
 from oncekeeper.node.leader.log_cleaner import RISKS_TURNS, LogCleaner
+from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 
 
 class Stage:
@@ -16,7 +21,7 @@ class Stage:
         self.found: list[str] = []
         self.retained: list[tuple[int, int]] = []
         self.notes: dict[str, str] = {}
-        parts: list[Any] = [self, 5, SimpleNamespace(wall_ms=lambda: 70)]
+        parts: list[Any] = [Ledger(1), self, 5, SimpleNamespace(wall_ms=lambda: 70)]
         self.cleaner = LogCleaner(*parts, lambda: self.is_leader, lambda: self.has_log, self.notes)
 
     async def run(self, work: Callable[[Any], object]) -> object:
@@ -65,3 +70,17 @@ async def test_a_node_that_does_not_lead_or_has_no_log_does_and_says_nothing() -
         setattr(stage, what, False)
         assert await stage.after(3) == []
         assert len(stage.retained) == 1
+
+
+@pytest.mark.parametrize(("keep_days", "day", "is_new"), [(7, 6, False), (7, 7, True), (35, 34, False)])
+async def test_a_task_whose_key_is_forgotten_may_submit_anew(keep_days: int, day: int, is_new: bool) -> None:
+    log = MemoryLog(1, lambda: 0)
+
+    async def run(work: Callable[[Any], object]) -> object:
+        return work(log)
+
+    log.append_once([], ReturnMark(bytes(16), "pay", b'"first"'))
+    ledger = Ledger(1, LedgerSettings(keyed_retention_ms=keep_days * DAY_MS))
+    part: Any = SimpleNamespace(run=run, look=run, wall_ms=lambda: day * DAY_MS)
+    await LogCleaner(ledger, part, DAY_MS, part, lambda: True, lambda: True, {}).turn()
+    assert (log.append_once([], ReturnMark(bytes(16), "pay", b'"second"')) is not None) is is_new

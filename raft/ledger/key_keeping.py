@@ -1,0 +1,51 @@
+"""Decides for how long executed keys are remembered (the setting ``keys_keep_ms``). Version 7.
+
+A forgotten key cannot be brought back. So each node tells its setting, and the longest one counts: one node with a
+wrong setting makes the cluster forget nothing. A node that has told nothing has the default.
+
+A longer time applies at once. A shorter one is approached slowly, because the leader renews what waiting tasks need
+only when half of the present time has passed (raft/ledger/renewal.py). A sudden step would forget these keys.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from oncekeeper.raft.ledger.commands import Done, KeepKeys
+from oncekeeper.raft.ledger.state import KeyKeeping, LedgerState, check_name, check_number
+from oncekeeper.raft.ledger.versions import NEW_COMMANDS
+
+DAY_MS = 86_400_000
+KEEP_MS_MIN = 7 * DAY_MS
+"""A task may hold its position in the log for a day, and a pass of the leader through the delayed tasks may take
+as long. Both must end well before the ledger forgets."""
+KEEP_MS_MAX = 3650 * DAY_MS
+_SHRINK_MS = 5 * DAY_MS  # the time loses 18 % a day, so renewals may fail for two days without harm
+
+
+def with_wish(keeping: KeyKeeping, command: KeepKeys) -> KeyKeeping:
+    """Returns what the command makes of ``keeping``. The wishes of nodes that have left do not count any more."""
+    default_ms, told = KeyKeeping().wanted_ms, dict(keeping.wishes) | {command.node: command.keep_ms}
+    wishes = [(node, told.get(node, default_ms)) for node in sorted({command.node, *command.nodes})]
+    others = tuple(wish for wish in wishes if wish[1] != default_ms)
+    return replace(keeping, wishes=others, wanted_ms=max(ms for _, ms in wishes))
+
+
+def keep_keys(state: LedgerState, command: KeepKeys) -> Done:
+    check_name("node", command.node)
+    check_number("keep_ms", command.keep_ms, KEEP_MS_MIN, KEEP_MS_MAX)
+    check_number("nodes", len(command.nodes), 0, state.settings.nodes_max)
+    keeping, kept_ms = with_wish(state.key_keeping, command), state.settings.keyed_retention_ms
+    if keeping.wanted_ms > kept_ms:
+        keeping = replace(keeping, known_from_ms=max(keeping.known_from_ms, state.now_ms - kept_ms))
+        state.set_settings(replace(state.settings, keyed_retention_ms=keeping.wanted_ms))
+    state.key_keeping = keeping
+    return Done()
+
+
+def shrink(state: LedgerState) -> None:
+    """Brings the time nearer to a shorter one that is wanted. Call it once in each ``FORGET_STEP_MS``."""
+    keeping, kept_ms = state.key_keeping, state.settings.keyed_retention_ms
+    if state.version >= NEW_COMMANDS[KeepKeys] and keeping.wanted_ms < kept_ms:
+        kept_ms = max(keeping.wanted_ms, kept_ms - kept_ms * state.FORGET_STEP_MS // _SHRINK_MS)
+        state.set_settings(replace(state.settings, keyed_retention_ms=kept_ms))
