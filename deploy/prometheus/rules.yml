@@ -178,6 +178,14 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the disk of {{ $labels.node }} for {{ $labels.use }} is full, or is within 4 hours"
           runbook: docs/operate/runbook.md#a-full-disk
+      - alert: OncekeeperLedgerLarge
+        # A node that was far behind holds two ledgers for a while, and its workers need memory, too.
+        expr: max by (cluster, node) (oncekeeper_ledger_bytes / oncekeeper_memory_limit_bytes) > 0.3
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }}: the ledger needs {{ $value | humanizePercentage }} of the memory of {{ $labels.node }}"
+          runbook: docs/operate/runbook.md#a-large-ledger
       - alert: OncekeeperCertificateEnds
         expr: min by (cluster, node) (oncekeeper_certificate_expiry_timestamp_seconds) - time() < 21 * 86400
         labels: {severity: warning}

@@ -218,6 +218,21 @@ tests:
             exp_annotations:
               summary: "c: h was killed at its time-to-run 1 times"
               runbook: docs/operate/runbook.md#tasks-killed-at-their-time-to-run
+  - name: the same ledger on a small node and on a large one
+    interval: 1m
+    input_series:
+      - {series: 'oncekeeper_ledger_bytes{cluster="c",node="n1"}', values: '1e9x20'}
+      - {series: 'oncekeeper_ledger_bytes{cluster="c",node="n2"}', values: '1e9x20'}
+      - {series: 'oncekeeper_memory_limit_bytes{cluster="c",node="n1"}', values: '2e9x20'}
+      - {series: 'oncekeeper_memory_limit_bytes{cluster="c",node="n2"}', values: '8e9x20'}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: OncekeeperLedgerLarge
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, node: n1}
+            exp_annotations:
+              summary: "c: the ledger needs 50% of the memory of n1"
+              runbook: docs/operate/runbook.md#a-large-ledger
   - name: a tenth of a handler's attempts fails, a hundredth of another's
     interval: 1m
     input_series:

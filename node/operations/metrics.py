@@ -16,6 +16,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import rss_bytes
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import LocalStatus, NodeApi
+from oncekeeper.node.cluster.cores import usable_memory_bytes
 from oncekeeper.node.operations.backlog import backlogs, positions_of, total
 from oncekeeper.node.operations.disks import disks, stored_bytes
 from oncekeeper.node.operations.oldest import oldest_waiting
@@ -119,6 +120,9 @@ def _of_ledger(node: NodeApi, now_ms: int) -> Found:
     values: dict[str, Any] = {
         "ledger_tasks": {state: getattr(counts, state) for state in STATES}
         | {"executed": counts.executed - counts.spared, "merged": counts.merged + counts.spared},
+        "ledger_bytes": ledger.ended_bytes,
+        "ledger_keys": ledger.executed_keys,
+        "ledger_keys_kept_seconds": ledger.settings.keyed_retention_ms / 1000,
         "suspects_total": node.counts.suspects,
         "rulings_total": node.counts.rulings,
         "schedule_fired_total": {name: known.fired for name, known in sorted(ledger.schedules.items())},
@@ -142,6 +146,7 @@ def _of_node(node: NodeApi, status: LocalStatus) -> Found:
         "start_time_seconds": node.identity.started_ms / 1000,
         "cpu_seconds_total": time.process_time(),
         "memory_bytes": rss_bytes(os.getpid()),
+        "memory_limit_bytes": usable_memory_bytes(),
         "cannot_work": {lacks: int(status.lacks == lacks) for lacks in ("log", "workers")},
         "takes_work": int(status.takes_work),
         "raft_is_leader": int(status.role == "leader"),

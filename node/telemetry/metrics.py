@@ -119,9 +119,13 @@ counter   http_requests_total{route status}         answers of the HTTP API
 histogram journal_sync_seconds                      syncs of the Raft journal; each claim waits for one
 counter   killed_at_ttr_total{handler}              tasks whose worker was killed at their time-to-run
 gauge     lease_remaining_seconds                   time left until the node stops work without a new heartbeat
+gauge     ledger_bytes                              about how much memory executed keys and failed tasks need
+gauge     ledger_keys                               keys of executed tasks that the ledger remembers
+gauge     ledger_keys_kept_seconds                  for how long it remembers them now; follows `keys_keep_ms`
 gauge     ledger_tasks{state}                       tasks by state (the same on all nodes)
 histogram loop_lag_seconds                          how late the node's event loop wakes a timer, once a second
 gauge     memory_bytes                              memory of the node, without its workers
+gauge     memory_limit_bytes                        memory of the node's machine, or the limit of its container
 gauge     oldest_held_timestamp_seconds             since when a suspect waits for a person; absent if none does
 gauge     oldest_waiting_timestamp_seconds{queue}   since when the oldest waiting task is due; absent if none waits
 gauge     partitions_blocked                        partitions that wait for `oncekeeper queue skip`

@@ -19,7 +19,7 @@ from oncekeeper.connection.api_client import ApiClient
 from oncekeeper.console.store import Store
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.host.pidfds import open_process, signal_process
-from oncekeeper.node.cluster.cores import usable_cores
+from oncekeeper.node.cluster.cores import usable_cores, usable_memory_bytes
 
 
 def test_a_process_is_signalled_and_awaited_by_a_python_without_functions_for_it(monkeypatch):
@@ -63,6 +63,17 @@ def test_affinity_and_quotas_limit_the_cores(tmp_path, monkeypatch, cgroup, file
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text and f"{text}\n")
     assert usable_cores(tmp_path) == cores
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "file"), [("0::/a", "memory.max"), ("3:memory:/", "memory/memory.limit_in_bytes")]
+)
+def test_a_cgroup_limits_the_memory(tmp_path, cgroup, file):
+    machine = usable_memory_bytes(tmp_path)
+    for name, text in {"proc/self/cgroup": cgroup, f"sys/fs/cgroup/{file}": "4096"}.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert usable_memory_bytes(tmp_path) == 4096 < machine
 
 
 def test_a_link_to_the_application_stays_a_link(tmp_path, monkeypatch):
