@@ -96,9 +96,12 @@ class AgingLedger(Ledger):
     def _pass_day(self) -> None:
         state = self._state
         state.now_ms = (state.now_ms // DAY_MS + 1) * DAY_MS - 1
+        self.forget_due()
+
+    def forget_due(self) -> None:
         counts = None
-        while counts != (counts := self.counts()):  # until all that is due is forgotten
-            self.do(c.Advance(state.timekeeper or "aged", 1))
+        while counts != (counts := self.counts()):
+            self.do(c.Advance(self._state.timekeeper or "aged", 1))
 
 
 def _keys(chance: random.Random, count: int) -> list[Ids]:
@@ -106,7 +109,7 @@ def _keys(chance: random.Random, count: int) -> list[Ids]:
     return [Ids((), keys[at : at + _AT_ONCE]) for at in range(0, count, _AT_ONCE)]
 
 
-def age_cluster(cluster: ClusterDirectory, age: Age) -> Ledger:
+def age_cluster(cluster: ClusterDirectory, age: Age) -> AgingLedger:
     """Ages a new cluster whose nodes have run once, and are stopped. Returns the ledger that they now have."""
     config = load_config(cluster.config_path(cluster.here[0]))
     stores = [cluster.node_dir(node) / "raft" for node in cluster.here]

@@ -1,4 +1,4 @@
-"""Reads a copy of a node's Raft journal, and applies it to a new ledger, to find out what was decided.
+"""Reads a copy of a node's Raft journal, and applies it to the ledger, to find out what was decided.
 
 So the history does not depend on what the nodes report about themselves. It gets every claim, settlement, suspect,
 testimony and ruling in the order of the Raft index, and the digest that each replica must have had at each index.
@@ -25,9 +25,9 @@ class Incomplete(Exception):
     """A snapshot has shortened the journal, so the first part of the history is missing."""
 
 
-def entries_of(raft_dir: Path, cluster_id: str) -> list[tuple[int, bytes | None]]:
+def entries_of(raft_dir: Path, cluster_id: str, after: int = 0) -> list[tuple[int, bytes | None]]:
     """Returns the index and the payload of each entry in a node's journal. The payload is None for an entry that is
-    not for the ledger. Raises Incomplete.
+    not for the ledger. Raises Incomplete if entries behind the index ``after`` are missing.
 
     The node may be running: its journal is copied first. An incomplete entry at the end of the copy is removed when
     it is opened.
@@ -43,7 +43,7 @@ def entries_of(raft_dir: Path, cluster_id: str) -> list[tuple[int, bytes | None]
             entries = list(journal[:])
         finally:
             journal._destroy()
-    if entries and entries[0][1] > 2:
+    if entries and entries[0][1] > max(1, after) + 1:
         raise Incomplete(f"{raft_dir}: the journal begins at index {entries[0][1]}")
     return [
         (index, command[TOKEN_END:] if command[0] in FOR_THE_MACHINE else None)
@@ -62,10 +62,10 @@ class Replay:
 
 
 def replay(
-    entries: Iterable[tuple[int, bytes | None]], *, bloom_seed: int, upto: int, digests_at: Collection[int]
+    entries: Iterable[tuple[int, bytes | None]], ledger: Ledger, *, upto: int, digests_at: Collection[int]
 ) -> Replay:
-    """Applies the entries up to the index ``upto`` to a new ledger."""
-    found = Replay(Ledger(bloom_seed))
+    """Applies the entries up to the index ``upto`` to the ledger."""
+    found = Replay(ledger)
     for index, payload in entries:
         if index > upto:
             break

@@ -24,6 +24,7 @@ from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Outcome
+from oncekeeper.raft.ledger.ledger import Ledger
 
 MS = 1_000_000
 LOOKS = 3
@@ -137,20 +138,27 @@ def _digests(nodes: Nodes) -> None:
 
 
 def tell_decisions(
-    history: h.History, cluster: ClusterDirectory, payloads: Mapping[int, Said] | None = None
+    history: h.History,
+    cluster: ClusterDirectory,
+    payloads: Mapping[int, Said] | None = None,
+    origin: bytes = b"",
 ) -> None:
     """Replays the journal of the node that has applied the most entries, according to the digests in the history.
     Adds all decisions, and the digests that the replicas must have had.
 
-    ``payloads`` has the nodes' own records of the entries, with their times.
+    ``payloads`` has the nodes' own records of the entries, with their times. ``origin``: a snapshot of the ledger
+    with which the history begins.
     """
     payloads = payloads or {}
     config = json.loads((cluster.dir / "cluster.json").read_text())
     history.digests = [each for each in history.digests if not each.who.startswith("replay")]
     newest = {each.who: each.index for each in history.digests if each.who in cluster.peers}
     node = max(newest, key=lambda each: newest[each])
+    ledger = Ledger(config["bloom_seed"])
+    if origin:
+        ledger.restore(origin)
     try:
-        entries = entries_of(cluster.node_dir(node) / "raft", config["cluster_id"])
+        entries = entries_of(cluster.node_dir(node) / "raft", config["cluster_id"], ledger.applied_index)
         who = f"replay of {node}'s journal"
     except Incomplete:
         if not payloads:
@@ -159,7 +167,7 @@ def tell_decisions(
         entries = sorted((index, each.payload) for index, each in payloads.items())
         who = "replay of what was applied"
     digests_at = {each.index for each in history.digests}
-    found = replay(entries, bloom_seed=config["bloom_seed"], upto=newest[node], digests_at=digests_at)
+    found = replay(entries, ledger, upto=newest[node], digests_at=digests_at)
     found.ledger.check_invariants()
     history.digests += [h.Digest(who, index, digest) for index, digest in found.digests.items()]
     times = {index: each.t_ns for index, each in payloads.items()}

@@ -95,3 +95,13 @@ def test_the_check_finds_records_only_where_a_record_can_begin(tmp_path):
 def test_searches_find_what_the_bench_has_stored(tmp_path):
     found = oncekeeper(tmp_path, "bench", "--quick", "--tasks", "2000", "--only", "search", "--nodes", "1")
     assert [len(row["samples"]["page_ms"]) for row in found["rows"]] == [1] * 6
+
+
+@pytest.mark.nightly
+def test_an_aged_node_is_measured_and_its_start_needs_hardly_more_memory_than_its_run(tmp_path):
+    start, turns = (
+        row["samples"] for row in oncekeeper(tmp_path, "bench", "--quick", "--only", "aged")["rows"]
+    )
+    assert 0 < start["start_mb"] <= 1.2 * start["running_mb"]
+    assert turns["snapshot_mb"] > 10
+    assert turns["loop_ms"]["max"] > 0

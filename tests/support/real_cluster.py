@@ -50,6 +50,9 @@ class Effects(Sink):
 
 
 class RealCluster(NodeProcesses):
+    origin = b""
+    """A snapshot of the ledger with which the history begins, if that is no empty one."""
+
     def __init__(
         self,
         folder: Path,
@@ -282,7 +285,7 @@ class RealCluster(NodeProcesses):
         history.counted = h.Counted(tasks["executed"], tasks["dead"], tasks["cancelled"], tasks["suspect"])
         history.effects = [h.Effect(parse_id(name), fence, pid) for name, fence, pid in self.sink.read()]
         self._look_at_digests()
-        tell_decisions(history, self.cluster)
+        tell_decisions(history, self.cluster, origin=self.origin)
         tell_log(history, self.open_log())
         self._look_at_positions()
         wanted = tuple(

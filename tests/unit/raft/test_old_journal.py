@@ -41,7 +41,7 @@ def test_an_old_journal_replays_to_the_same_digests(tmp_path: Path, node: str) -
     directory = tmp_path / "oncekeeper-data"
     cluster = json.loads((directory / "cluster.json").read_text())
     entries = entries_of(directory / "nodes" / node / "raft", cluster["cluster_id"])
-    found = replay(entries, bloom_seed=cluster["bloom_seed"], upto=10**9, digests_at=DIGESTS)
+    found = replay(entries, Ledger(cluster["bloom_seed"]), upto=10**9, digests_at=DIGESTS)
     assert found.digests == DIGESTS
     assert found.ledger.digest().hex() == AT_THE_END[node]
 
