@@ -25,6 +25,7 @@ from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Ou
 from oncekeeper.raft.ledger.limits import Scopes
 
 CLAIMS_MAX = 1_000  # in one proposal; there is one for each remote worker
+EXPIRED_MAX = 256  # about so many in one proposal; a whole backlog at once would stall every node
 EXPIRED = "its expiry"  # shown to people in place of the name of who cancelled the task
 _Claims = dict[tuple[int, Scopes, bool, int, int | None, int], Claiming]
 
@@ -177,9 +178,13 @@ class Claimer:
         self._gate.begin(self._state.session, self._state.now_ms)
         if not self._lanes.counts:
             return [], []
-        for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms):
+        room = EXPIRED_MAX
+        enough: set[str] = set()
+        for piece in self._lanes.claims(self._state.paused, self._gate, self._state.now_ms, enough):
             if self._has_expired(piece):
                 expired.setdefault(is_keyed(piece), []).append(piece)
+                if (room := room - piece.count) <= 0:
+                    enough.add(piece.batch.handler)
                 continue
             self._add_to(claims, piece)
             if len(claims) >= CLAIMS_MAX:

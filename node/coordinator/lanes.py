@@ -174,14 +174,19 @@ class Lanes:
             priority = info.priority if info is not None else 0
         self.of(piece).waiting.push(piece, self._line(piece), now_ms, priority, since_ms)
 
-    def claims(self, paused: frozenset[str], gate: LimitGate, now_ms: int) -> Iterator[TaskSlice]:
-        """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once."""
+    def claims(
+        self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
+    ) -> Iterator[TaskSlice]:
+        """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once.
+
+        It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
+        keeps its turn and the free slots for the next call."""
         for lane in self:
             if lane.waiting:
-                yield from self._claims(lane, paused, gate, now_ms)
+                yield from self._claims(lane, paused, gate, now_ms, enough)
 
     def _claims(
-        self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int
+        self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
     ) -> Iterator[TaskSlice]:
         blocked: set[tuple[str, str]] = set()
         before: Line | None = None
@@ -200,6 +205,8 @@ class Lanes:
             taken.seat = seat
             room -= taken.count
             yield taken
+            if handler in enough:
+                return
 
     def _room(self, lane: Lane, line: Line, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
         """Returns who runs the next tasks of the line (None: this node's own pool), and how many of them."""

@@ -104,7 +104,7 @@ def test_tasks_that_programs_fetch_do_not_wait_for_the_programs_of_another_handl
     for name in (parcels.name, letters.name):
         lanes.push(piece("post", 50, name), now_ms=0)
     taken = Counter[str]()
-    for each in lanes.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0):
+    for each in lanes.claims(frozenset(), LimitGate(Ledger(1)), now_ms=0, enough=set()):
         lanes.claimed(each)
         taken[each.batch.handler] += each.count
     assert taken == {letters.name: 4}
