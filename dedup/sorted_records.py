@@ -26,9 +26,9 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.views import untracked
 
 NAME_BYTES, TIME_BYTES = 16, 6
-PAGE_RECORDS = 48
+PAGE_RECORDS = 32
 """A page with twice as many records is divided."""
-BLOCK_RECORDS = 64 * 48
+BLOCK_RECORDS = 3072
 """How many records a snapshot stores together. This is a part of its format."""
 
 _LENGTH = Struct(">I")
@@ -56,8 +56,9 @@ class SortedRecords:
         page = self._pages[bisect_right(self._bounds, name)]
         if name not in page:  # much faster than decoding it
             return None
-        record = next(self.onwards(name), b"")
-        return record if name_of(record) == name else None
+        records = _decode(page)
+        at = bisect_left(records, name)
+        return records[at] if at < len(records) and records[at].startswith(name) else None
 
     def onwards(self, name: bytes) -> Iterator[bytes]:
         """Yields the records from this name on. The caller must change nothing meanwhile."""
