@@ -29,6 +29,7 @@ from oncekeeper.raft.storage.store import open_store
 
 HANDLER = "aged.task"
 DAYS, BUSY_DAYS = 365, 32
+_DONE = c.Outcome.GRANTED, c.Outcome.SETTLED
 _AT_ONCE = 2_000
 
 
@@ -54,6 +55,8 @@ class AgingLedger(Ledger):
         (answer,) = self.apply_proposal(index, c.Proposal(1, index, (command,))).answers
         if isinstance(answer, c.Rejected):
             raise ValueError(f"the ledger has rejected {type(command).__name__}: {answer.reason}")
+        if isinstance(answer, c.Answered) and any(each.outcome not in _DONE for each in answer.spans):
+            raise ValueError(f"the ledger has answered {type(command).__name__} with {answer.spans[:3]}")
         return answer
 
     def live(self, age: Age) -> list[tuple[int, TaskId]]:
@@ -80,7 +83,7 @@ class AgingLedger(Ledger):
         return dead
 
     def _run(self, ids: Ids, result: c.Result) -> None:
-        self.do(c.Claim(self.last_session, ids))
+        self.do(c.Claim(self.last_session, ids, revision=self.limits.revision))
         self.do(c.Settle(self.last_session, (c.Settlement(self.applied_index, ids, result),)))
 
     def _leave_gaps(self, cancelled: int, tasks: int) -> None:

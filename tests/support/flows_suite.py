@@ -96,7 +96,7 @@ def wait_behind_a_merge(cluster: RealCluster, kills: bool = False) -> None:
     assert rows(cluster.home, "ends", "m") == []
 
     broken.unlink()
-    (dead,) = client.tasks("dead")
+    (dead,) = (each for each in client.tasks("dead") if each["handler"].startswith("flow."))
     client.handle(dead["id"]).retry()
     for end in ends:
         end.result(WAIT_S, default=None)

@@ -128,7 +128,7 @@ def test_nodes_of_one_machine_share_its_cores(monkeypatch):
         ),
         ({"fence_margin_ms": 4000}, "fence_margin_ms=4000 must be below session_timeout_ms=4000"),
         ({"heartbeat_ms": 1501}, "heartbeat_ms=1501 must be at most half of session_timeout_ms - fence"),
-        ({"keys_keep_ms": "7d", "log_keep_ms": "4d"}, "must be at least twice log_keep_ms=345600000"),
+        ({"keys_keep_ms": "7d", "log_keep_ms": "4d"}, "keys_keep_ms=604800000 must be at least twice"),
         ({"partitions": 0}, "partitions=0 must be at least 1"),
         ({"io_threads": "many"}, "io_threads='many' must be a whole number"),
         ({"io_threads": True}, "io_threads=True must be a whole number"),
