@@ -141,7 +141,10 @@ def test_an_example_of_a_release_passes_the_tests_of_its_successor(
     tree = check_out(TODAY, tmp_path / "today")
     shutil.rmtree(tree / place)
     shutil.copytree(old, tree / place)
-    command = [sys.executable, "-m", "pytest", "-q", *TESTS_OF_EXAMPLES[example]]
+    command = [sys.executable, "-m", "pytest", "-q", "-m", "", *TESTS_OF_EXAMPLES[example]]
+    if example == "shop":  # today's tests need migrations, which the shops up to 0.2.0 lack
+        check_out("f5bdbb83", tree, "tests/cluster/test_example_shop.py")
+        command += ["-k", "test_each_order_is_charged_once"]
     ran = subprocess.run(command, cwd=tree, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout
 
