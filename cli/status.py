@@ -94,7 +94,8 @@ def _worker_cells(row: dict[str, Any]) -> tuple[object, ...]:
         running += f" of {row['slots']:,}"
         running += f" ({row['async_slots']:,} async)" if row["async_slots"] else ""
     elif row["gateway"] is None:
-        state += f", lease ends in {span_text(row['lease_left_ms'])}"
+        left_ms = row["lease_left_ms"]
+        state += f", lease ends in {span_text(left_ms)}" if left_ms else ", its tasks may still run"
     queues, since = ", ".join(row["queues"]) or "all", f"{span_text(row['since_ms_ago'])} ago"
     return row["name"], state, running, queues, row["code"], row["release"], since, row["gateway"]
 

@@ -28,7 +28,7 @@ from attrs import define, field
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.ports import Clock
-from oncekeeper.raft.ledger.commands import Lapse
+from oncekeeper.raft.ledger.commands import Done, Lapse
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.sessions import LAPSES_SINCE
 from oncekeeper.raft.ledger.state import LedgerSettings
@@ -77,8 +77,9 @@ class SilentNodes:
 
     async def _end(self, silent: set[Lapse]) -> None:
         commands = tuple(sorted(silent, key=lambda each: each.session))
-        _log.warning(
-            "silent for their timeout: sessions %s", ", ".join(str(each.session) for each in commands)
-        )
+        names = [self._ledger.sessions[each.session].node for each in commands]
         with suppress(Unavailable, OutcomeUnknown):  # then the next look proposes it again
-            await self._proposer.propose(commands, timeout_ms=ASK_MS)
+            effects = await self._proposer.propose(commands, timeout_ms=ASK_MS)
+            for name, answer in zip(names, effects.answers, strict=False):
+                if isinstance(answer, Done):
+                    _log.warning("no heartbeat of %s came within its timeout: its partitions move", name)

@@ -33,6 +33,7 @@ from oncekeeper.node.operations.merged_tasks import acting_for, recorded_lead
 from oncekeeper.node.operations.served_queues import unserved_queues
 from oncekeeper.node.operations.task_facts import Awaited, Facts, LogEntryRef, lead_of, with_lead
 from oncekeeper.node.operations.value_of_task import debounced_until, value_of
+from oncekeeper.node.operations.workers import doubt_in_ms
 from oncekeeper.node.telemetry.stall import OF_OUTBOX
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger, TaskState
@@ -285,8 +286,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId) -> Facts:
         value=value_of(node.ledger, batch, info, state == "waiting" and before is None, wall_ms()),
         progress=progress,
         lacks_worker=node.lacks_worker(batch.queue, handler) if batch is not None else "",
-        is_out_of_reach=standing.session in node.ledger.absent
-        or (standing.session in node.ledger.leases and standing.session not in node.reached_workers()),
+        doubt_in_ms=doubt_in_ms(node, task_id),
     )
 
 

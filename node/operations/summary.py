@@ -13,7 +13,7 @@ from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.coordinator.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.operations.task_facts import Facts, closing, expired_unpulled, lacks_check
-from oncekeeper.node.operations.why import OUT_OF_REACH, STUCK, because, by_whom, first_line, waits_for
+from oncekeeper.node.operations.why import STUCK, because, by_whom, first_line, out_of_reach, waits_for
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
 
@@ -125,8 +125,8 @@ def _running(facts: Facts) -> Iterator[str]:
         total = f" of {progress.total:,.10g}" if progress.total else ""
         note = f": {first_line(progress.note)}" if progress.note else ""
         yield f"Its progress is {progress.done:,.10g}{total}{note}."
-    if facts.is_out_of_reach:
-        yield OUT_OF_REACH
+    if facts.doubt_in_ms:
+        yield out_of_reach(facts)
     elif stuck := _stuck(facts):
         yield stuck
     elif facts.is_pulled:

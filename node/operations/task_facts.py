@@ -82,7 +82,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     claimed_ms: int = 0  # of the attempt that runs now
     limits: tuple[TaskLimit, ...] = ()  # if it waits
     lacks_worker: str = ""  # why no remote worker can get it now
-    is_out_of_reach: bool = False  # the node or remote worker that runs it
+    doubt_in_ms: int = 0  # above 0 only if the node or remote worker that runs it is out of reach
     value: ShownValue | None = None
     lead: Facts | None = None  # the task that stands for this one; ``state`` is then its state
 

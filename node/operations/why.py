@@ -44,9 +44,6 @@ _SUSPECTED_OF_WORKER = _SUSPECTED | {
     "replaced": "it had lost its lease, and took a new one",
     "left": "it stopped before the task was settled",
 }
-OUT_OF_REACH = (
-    "Its machine is out of reach, and it may still run. It is in doubt if the machine is not back in time."
-)
 _NO_JOURNALS = (
     "Its work journals prove nothing after a reboot or a recovery, or on a replaced or remounted disk."
 )
@@ -302,8 +299,8 @@ def _now(facts: Facts) -> Iterable[str]:
         case "running":
             where = f"{named(now.node)}" if now.node else "a node"
             yield f"It is running now, or about to: {where} holds it with fence {now.fence}, attempt {now.attempt}."
-            if facts.is_out_of_reach:
-                yield OUT_OF_REACH
+            if facts.doubt_in_ms:
+                yield out_of_reach(facts)
         case "suspect":
             yield from _suspect(facts)
         case "dead":
@@ -430,6 +427,15 @@ def _suspect(facts: Facts) -> Iterable[str]:
 def _time(epoch_ms: int) -> str:
     text = time_text(epoch_ms)
     return text.replace("T", " ").replace("Z", " UTC") if text else "an unknown time"
+
+
+def out_of_reach(facts: Facts) -> str:
+    holder = "worker" if is_worker(facts.standing.node) else "node"
+    within = span_text(facts.doubt_in_ms)
+    return (
+        f"That {holder} is out of reach, and may still run it. The task will be in doubt in {within}, "
+        f"unless the {holder} comes back."
+    )
 
 
 def first_line(text: str) -> str:

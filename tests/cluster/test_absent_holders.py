@@ -40,6 +40,8 @@ def test_a_worker_that_is_back_after_a_grace_finishes_its_hold_task_and_testifie
         shared.open([2])
         eventually("the shorter grace is over", lambda: shared.task(2)["state"] == "suspect")
         assert (absent(shared.nodes)["tasks"], shared.task(1)["state"]) == (1, "running")
+        story = shared.nodes.ask("n1", f"/v1/tasks/{shared.handles[1].id}/why", 20)["story"]
+        assert "and may still run it. The task will be in doubt in 10" in str(story)
     finally:
         shared.workers.signal("sleeper", signal.SIGCONT)
     eventually("it is executed", lambda: shared.task(2)["state"] == "executed")

@@ -125,7 +125,9 @@ function Row({ one, isOlder }: { one: Worker; isOlder: boolean }) {
       </td>
       <td class={one.gateway ? "" : "bad"}>
         {one.state}
-        {!one.gateway && <span class="soft">, lease ends in {span(one.lease_left_ms)}</span>}
+        {!one.gateway && (
+          <span class="soft">, {one.lease_left_ms ? `lease ends in ${span(one.lease_left_ms)}` : "its tasks may still run"}</span>
+        )}
       </td>
       <td class="right" data-name="running">
         {number(one.running)}

@@ -66,10 +66,11 @@ class Node:
         if self.now_ms > 60_000:
             raise asyncio.CancelledError
 
-    async def propose(self, commands: tuple[Command, ...], timeout_ms: int) -> None:
+    async def propose(self, commands: tuple[Command, ...], timeout_ms: int):
         for each in commands:
             assert self.driver.do(each) == Done()
             self.ended[cast(Lapse, each).session] = self.now_ms
+        return SimpleNamespace(answers=[Done()] * len(commands))
 
     def run(self, *beats_ms: float) -> float:
         """Returns when the session of a node with these heartbeats and a timeout of 4 s has ended."""
