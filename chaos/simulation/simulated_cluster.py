@@ -44,6 +44,7 @@ from oncekeeper.chaos.simulation.users.pauser import Pauser
 from oncekeeper.chaos.simulation.users.planner import Planner
 from oncekeeper.chaos.simulation.users.poisoner import Poisoner
 from oncekeeper.chaos.simulation.users.postponer import FAR_MS, Postponer
+from oncekeeper.chaos.simulation.users.prober import Prober
 from oncekeeper.chaos.simulation.users.sharing_programs import SharingPrograms
 from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED
@@ -144,6 +145,7 @@ class SimulatedCluster:
             people.append(ChainSubmitter(clients, self.seed))
             if self.seed % 14 == 1 or world.options.dependents:
                 world.run_owner = Owners(world, self.seed).run
+        people.append(Prober(clients, self.seed))
         return people
 
     def run(self) -> RunReport:

@@ -221,8 +221,6 @@ class World:
         self.pausing = self.moving = 0
         """If above 0, people pause their schedules, or reschedule tasks, more often."""
         self.people_away_until = 0.0
-        self.stalls: dict[str, float] = {}
-        """For each node: how many seconds its disk needs for a sync."""
         self.crash_at: dict[str, str] = {}
         """For each node: the crash point for its next start."""
         self.kill_after_write = ""

@@ -15,6 +15,7 @@ from oncekeeper.chaos.recording import events as h
 from oncekeeper.chaos.simulation.faults.aimed_at_clocks import AimedAtClocks
 from oncekeeper.chaos.simulation.faults.aimed_faults import AimedFaults
 from oncekeeper.chaos.simulation.faults.pauses import Pauses
+from oncekeeper.chaos.simulation.faults.slowness import SLOW_FOR_S, Slowness
 from oncekeeper.chaos.simulation.faults.strikes import Healer
 from oncekeeper.chaos.simulation.machines.agents import SimulatedAgents
 from oncekeeper.chaos.simulation.machines.files import any_bit
@@ -32,7 +33,7 @@ PAUSE_S = 10.0
 STEPS = CRASH_STEPS + DELAY_STEPS + SCHEDULE_STEPS
 
 
-class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
+class RandomFaults(AimedFaults, AimedAtClocks, Pauses, Slowness):
     def __init__(self, world: World, nodes: SimulatedNodes, agents: SimulatedAgents) -> None:
         super().__init__(world, nodes, agents)
         world.healed_s = 2.0 + 1.5 * world.random.random()
@@ -57,13 +58,13 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
             "power loss of all": (3, self._power_all),
             "disk error": (3, self._disk_error),
             "disk full": (2, self._disk_full),
-            "slow disk": (1, self._slow_disk),
             "rotten disk": (2, self._rot),
             "new disk": (1, self._new_disk),
             "wall clock": (3, self._wall_clock),
             "log fails": (2, self._log_fails),
             "history is full": (1, self._history_full),
             "stop and start": (2, self._stop),
+            **self.slowness(),
             **self.aimed(),
             **self.aimed_at_evidence(),
             **self.aimed_at_times(),
@@ -76,7 +77,12 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
         return list(self._kinds)
 
     def needs_s(self, name: str) -> float:
-        return super().needs_s(name) or self.remote_needs_s(name) or self.pause_needs_s(name)
+        return (
+            super().needs_s(name)
+            or self.remote_needs_s(name)
+            or self.pause_needs_s(name)
+            or SLOW_FOR_S.get(name, 0.0)
+        )
 
     def start(self) -> None:
         world, draw = self.world, self.random
@@ -127,7 +133,6 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
         world = self.world
         world.network.heal_all()
         world.log_fails, world.history_full, world.kill_after_write = 0.0, False, ""
-        world.stalls.clear()
         self.nodes.stay_down.clear()
         for machine in self.nodes.machines.values():
             machine.files.mend()
@@ -271,15 +276,6 @@ class RandomFaults(AimedFaults, AimedAtClocks, Pauses):
 
         def heal() -> None:
             machine.files.bytes_max = None
-
-        return heal
-
-    def _slow_disk(self, until: float) -> Healer:
-        name = self._name()
-        self.world.stalls[name] = 0.01 + 0.2 * self.random.random()
-
-        def heal() -> None:
-            self.world.stalls.pop(name, None)
 
         return heal
 

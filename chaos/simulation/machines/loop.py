@@ -10,8 +10,10 @@ A ``ProcessLoop`` is the asyncio event loop of one process. It uses the clock of
   and so in which order the processes run.
 - A *dead* loop never runs anything again. Its tasks stop where they are, and none of their ``finally`` blocks has
   an effect. They are kept until the end of the simulation, so that Python does not collect them earlier.
-- A *held* loop (SIGSTOP, a blocked disk) runs nothing until it is released. Events in the meantime wait, in their
-  order.
+- A *held* loop (SIGSTOP) runs nothing until it is released. Events in the meantime wait, in their order.
+- Time may pass *within* a step: in a sync, or when the process has used up its share of a core (``Speed``). The
+  step stays on Python's stack while the scheduler runs all other processes, and it may be killed meanwhile. If a
+  second process begins to wait, too, the first one goes on only after the second.
 
 The hash of tasks and futures is their number, and not their address. So a loop over a set of them has the same
 order in every run.
@@ -26,6 +28,7 @@ import random
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any
 
 TURN_S_MIN, TURN_S_SPAN = 10e-6, 60e-6
@@ -33,12 +36,32 @@ TURN_S_MIN, TURN_S_SPAN = 10e-6, 60e-6
 TIMER_LATE_S = 400e-6
 APART = 0.2
 """How often a loop lets other events run first, before the callbacks that have just become ready."""
+CALLBACK_S = 200e-6
+"""The mean processor time of a callback. It counts only while the process has a fraction of a core."""
+PERIOD_S = 0.1
+"""Such a process gets its share anew in each period, as in a container."""
 MASK = (1 << 61) - 1
 
 
 class Killed(BaseException):
     """The running process was killed. This is not an Exception, because the tested code must not handle it like an
     error."""
+
+
+@dataclass
+class Speed:
+    """How slow a machine is, and until when."""
+
+    sync_s: Callable[[], float] = float
+    slow_until: float = 0.0
+    core_share: float = 1.0
+    starved_until: float = 0.0
+
+    def next_sync_s(self, now: float) -> float:
+        return min(self.sync_s(), self.slow_until - now) if now < self.slow_until else 0.0
+
+
+Event = tuple[float, float, int, "Actor", Callable[..., None], tuple[Any, ...]]
 
 
 class Actor:
@@ -48,6 +71,8 @@ class Actor:
         self.number = number
         self.dead = False
         self.held_since = self.held_until = 0.0
+        self.missed: list[Event] | None = None
+        """While it waits in the middle of a step: the events that have come for it."""
 
     def hold(self, now: float, until: float) -> None:
         if self.held_until <= now:
@@ -62,9 +87,10 @@ class Scheduler:
         self.steps = 0
         self.trace = seed & MASK
         """A digest of all events, with their times and processes."""
-        self._heap: list[tuple[float, float, int, Actor, Callable[..., None], tuple[Any, ...]]] = []
+        self._heap: list[Event] = []
         self._sequence = 0
         self._is_cleared = False
+        self._error: BaseException | None = None
 
     def at(self, when: float, actor: Actor, act: Callable[..., None], *args: Any) -> None:
         self._sequence += 1
@@ -77,11 +103,35 @@ class Scheduler:
 
     def run(self, until: float) -> None:
         """Runs all events before ``until``, or until an event deletes all others."""
-        heap, pop, push = self._heap, heapq.heappop, heapq.heappush
         self._is_cleared = False
+        self._run(until)
+        if self._error is not None:
+            raise self._error
+
+    def wait(self, actor: Actor, seconds: float) -> None:
+        """Lets time pass in the middle of this actor's step, and runs the events of all others."""
+        actor.hold(self.now, self.now + seconds)
+        missed = actor.missed = []
+        try:
+            while self.now < (until := actor.held_until) and not (self._is_cleared or actor.dead):
+                self._run(until)
+                if not self._is_cleared:
+                    self.now = max(self.now, until)
+        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001  # the waiting code must not catch it
+            self._error = error
+            self.clear()
+        actor.missed = None
+        for event in missed:
+            heapq.heappush(self._heap, (self.now, *event[1:]))
+
+    def _run(self, until: float) -> None:
+        heap, pop, push = self._heap, heapq.heappop, heapq.heappush
         while heap and heap[0][0] < until and not self._is_cleared:
             when, asked, sequence, actor, act, args = pop(heap)
             if actor.dead:
+                continue
+            if actor.missed is not None:
+                actor.missed.append((when, asked, sequence, actor, act, args))
                 continue
             if actor.held_until > when:
                 push(heap, (actor.held_until, asked, sequence, actor, act, args))
@@ -225,6 +275,10 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         self.on_killed: Callable[[], None] = lambda: None
         self.machine: Any = None
         self.process: Any = None
+        self.speed = Speed()
+        self._used_s = 0.0  # of its share of a core
+        self._is_stepping = False
+        self._disk_free_at = 0.0
         self._on_error = on_error
         self._ready: deque[SimulatedTimer] = deque()
         self._turning = False
@@ -283,10 +337,14 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         """Runs the work of a thread at one moment, some time later. The event loop gets the result after another
-        delay."""
-        future = self.create_future()
-        draw = self.scheduler.random
-        self.scheduler.after(0.0005 + 0.004 * draw.random() ** 4, self, self._work, future, func, args)
+        delay. Nearly all threads of a node sync, so on a slow disk the work comes a sync later."""
+        future, scheduler = self.create_future(), self.scheduler
+        at = scheduler.now + 0.0005 + 0.004 * scheduler.random.random() ** 4
+        sync_s = self.speed.next_sync_s(scheduler.now)
+        at += sync_s
+        if executor is None and (sync_s or self._disk_free_at > scheduler.now):
+            at = self._disk_free_at = max(at, self._disk_free_at)  # one thread writes the task log, in order
+        scheduler.at(at, self, self._work, future, func, args)
         return future
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
@@ -299,7 +357,32 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
     def enter(self, callback: Callable[..., Any], *args: Any) -> None:
         """Runs a callback for an event from outside, such as a message, and then everything else that is ready."""
         self._ready.append(SimulatedTimer(0.0, callback, args, None))
-        self._run_ready()
+        if self.missed is None:
+            self._run_ready()
+
+    def wait_for_disk(self) -> None:
+        """Lets the time of a sync pass, if the loop itself syncs. A thread has waited before its work began."""
+        if self._is_stepping and (seconds := self.speed.next_sync_s(self.scheduler.now)):
+            self._wait(seconds)
+
+    def _use_processor(self) -> None:
+        speed = self.speed
+        self._used_s += self.scheduler.random.expovariate(1 / CALLBACK_S)
+        if self._used_s > speed.core_share * PERIOD_S:
+            seconds, self._used_s = self._used_s / speed.core_share, 0.0
+            self._wait(min(seconds, speed.starved_until - self.scheduler.now))
+
+    def _wait(self, seconds: float) -> None:
+        task = asyncio.current_task(self)
+        if task is not None:
+            asyncio._leave_task(self, task)
+        contextvars.Context().run(self.scheduler.wait, self, seconds)
+        events._set_running_loop(self)
+        current.loop = current.running = self
+        if task is not None:
+            asyncio._enter_task(self, task)
+        if self.dead:
+            raise Killed
 
     def _turn(self) -> None:
         self._turning = False
@@ -322,9 +405,12 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
             events._set_running_loop(self)
             current.running = self
         current.loop = self
+        self._is_stepping = True
         try:
             while ready:
                 for _ in range(len(ready)):
+                    if scheduler.now < self.speed.starved_until:
+                        self._use_processor()
                     handle = ready.popleft()
                     callback = handle._callback
                     if callback is None:
@@ -350,6 +436,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
                 self.on_killed()
             self.dead = True
             ready.clear()
+        self._is_stepping = False
         if ready and not waits:
             scheduler.after(TURN_S_MIN + TURN_S_SPAN * scheduler.random.random(), self, self._turn)
         elif not ready:

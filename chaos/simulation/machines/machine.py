@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from oncekeeper.chaos.simulation.machines.disk import Disk, Loss
 from oncekeeper.chaos.simulation.machines.files import SimulatedFiles
-from oncekeeper.chaos.simulation.machines.loop import Actor, SimulatedClock
+from oncekeeper.chaos.simulation.machines.loop import Actor, SimulatedClock, Speed
 from oncekeeper.chaos.simulation.world import World
 from oncekeeper.node.pools.evidence import Manifest
 from oncekeeper.raft.storage.store import FOUND_EMPTY
@@ -154,6 +154,7 @@ class Machine:
         self.scheduler = world.scheduler
         self.random = world.random
         self.files = _empty_disk()
+        self.speed = Speed()
         self.boots = 1
         self.incarnations: dict[int, IncarnationRecord] = {}
         self.journals: dict[str, MemoryJournal] = {}

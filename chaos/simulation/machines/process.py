@@ -37,7 +37,7 @@ from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.codec import decode_proposal
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.members import Members
-from oncekeeper.raft.messages import PAYLOAD
+from oncekeeper.raft.messages import PAYLOAD, Message, PreVote, TakeOver
 from oncekeeper.raft.replica import Outcome, Replica, ReplicaConfig, ReplicaStatus
 from oncekeeper.raft.storage.journal import JournalFailed
 from oncekeeper.worker.messages import APART
@@ -115,6 +115,7 @@ class Process:
             world.judge.callback_raised,
         )
         self.loop.machine = machine
+        self.loop.speed = machine.speed
         self.loop.process = self
         self.loop.on_killed = self.die
         self.transport: SimulatedTransport | None = None
@@ -167,7 +168,7 @@ class Process:
             self.world.judge.violated(13, f"{self.name} stops: {error_text(error)}")
 
     def _must_be_gone(self) -> None:
-        held_until = max(self.loop.held_until, self.machine.workers_hang_until)
+        held_until = max(self.loop.held_until, self.machine.workers_hang_until, self.machine.speed.slow_until)
         if self.alive and held_until < self.world.scheduler.now - GONE_S:
             self.world.judge.violated(13, f"{self.name} lingers for {GONE_S} s after it had failed")
 
@@ -193,9 +194,8 @@ class Process:
                 self.world.judge.note(self.name, "KILL", None, f"at {operation}")
                 self.die()
                 raise Killed
-        stall = self.world.stalls.get(self.name)
-        if stall and operation in ("fdatasync", "fsync"):
-            self.loop.hold(self.world.scheduler.now, self.world.scheduler.now + stall)
+        if operation in ("fdatasync", "fsync", "sync_directory"):
+            self.loop.wait_for_disk()
 
 
 class SimulatedRecorder(NoRecorder):
@@ -247,11 +247,29 @@ class SimulatedRestoreNote:
 
 class WatchedReplica(Replica):
     """A replica that reports to the simulation. It tells waiting faults when the node proposes a heartbeat. It
-    tells the judge which entries it has synced, and which it treats as committed."""
+    tells the judge which entries it has synced, and which it treats as committed, and checks each
+    election that it begins."""
 
     def __init__(self, process: Process, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._process = process
+        self._invited: set[int] = set()
+        """The terms for which it got a pre-vote, or was asked to take over."""
+
+    def message(self, peer: str, message: Message) -> None:
+        if isinstance(message, PreVote | TakeOver):
+            self._invited.add(message.term + isinstance(message, TakeOver))
+        super().message(peer, message)
+
+    def _step(self) -> None:
+        engine = self._engine
+        if engine is None:
+            return  # its start has failed
+        term, votes, is_alone = engine.term, engine.votes, len(engine.members[1].voters) == 1
+        super()._step()
+        if engine.term > term and not (votes and (is_alone or engine.term in self._invited)):
+            text = f"{self.config.node_id} stands in term {engine.term} without a {'pre-' * votes}vote"
+            self._process.world.judge.violated(11, text)
 
     async def start(self) -> None:
         await super().start()

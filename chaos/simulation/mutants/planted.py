@@ -18,6 +18,7 @@ from oncekeeper.chaos.simulation.faults.aimed_at_workers import (
     OUTLIVES,
     QUICK_RESTORE,
 )
+from oncekeeper.chaos.simulation.faults.slowness import DISK_STALLS
 from oncekeeper.chaos.simulation.machines import workers
 from oncekeeper.chaos.simulation.mutants.plant import Plant, edit, replaced, rule, several
 from oncekeeper.chaos.simulation.mutants.planted_in_pauses import PLANTS_IN_PAUSES
@@ -58,6 +59,7 @@ from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.consensus.election import Elections
 from oncekeeper.raft.consensus.engine import Engine
 from oncekeeper.raft.consensus.membership import Memberships
+from oncekeeper.raft.consensus.pysyncobj import LibraryCore
 from oncekeeper.raft.consensus.replication import Replication
 from oncekeeper.raft.ledger import claims, limits, overlaps, schedules, sessions, suspects
 from oncekeeper.raft.ledger.limits import LimitTable
@@ -436,6 +438,35 @@ PLANTS = (
         {"upgrade": True},
     ),
     # --- one for each defect that the simulator has found in the product (docs/internals/simulation.md) ---
+    Plant(
+        "stands-after-a-slow-sync",
+        "the library's tick syncs, and then begins an election if the deadline has passed meanwhile",
+        edit(
+            LibraryCore,
+            "tick",
+            "self._stands = stands",
+            "self.log.sync_mark()\n    self._stands = stands or self.election_deadline < self.clock()",
+        ),
+        {"fault": DISK_STALLS},
+    ),
+    Plant(
+        "acknowledged-during-the-sync",
+        "a follower acknowledges entries that its thread is still syncing",
+        edit(Replication, "_answer_leader", "if match <= self.synced_index:", "if True:"),
+        {"fault": "slow disk"},
+    ),
+    Plant(
+        "slow-for-good",
+        "after one slow answer of the ledger, a node waits after each proposal for ever",
+        edit(
+            Proposer,
+            "propose",
+            "self._recorder.answered(",
+            "self.lag_s = max(getattr(self, 'lag_s', 0), min(0.3, asyncio.get_running_loop().time() - began))\n"
+            "    await asyncio.sleep(self.lag_s)\n    self._recorder.answered(",
+        ),
+        {"fault": DISK_STALLS},
+    ),
     Plant(
         "learner-counts",
         "a voter that lost its journal counts for the majority that commits an entry",
