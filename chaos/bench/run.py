@@ -28,6 +28,7 @@ from oncekeeper.chaos.bench.search import search
 from oncekeeper.chaos.bench.size import size
 from oncekeeper.chaos.bench.throughput import throughput
 from oncekeeper.chaos.bench.values.group import values
+from oncekeeper.chaos.bench.values.starved import starved
 from oncekeeper.chaos.bench.workers.group import remote_workers
 from oncekeeper.chaos.harness.waiting import NotInTime
 from oncekeeper.chaos.local_kafka.trial import trial_log
@@ -50,7 +51,8 @@ SEARCH = "search"  # it fills the log while no node runs
 WORKERS = "workers"  # after ON_NODES, because a cluster remembers that it has had remote workers
 VALUES = "values"  # the last one with nodes, because it leaves tasks in the log
 AGED = "aged"  # it has a cluster of its own
-GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, AGED, MEMORY)
+STARVED = "starved"  # it takes minutes, and needs an empty log, so it runs only alone
+GROUPS = (LIVE, *ON_NODES, WORKERS, SEARCH, VALUES, STARVED, AGED, MEMORY)
 REPLACED = {
     "submit": "tasks",
     "duplicates": "tasks",
@@ -139,6 +141,8 @@ def _rows_of_nodes(
         yield from _named(SEARCH, search(plan, cluster))
     if VALUES in groups:
         yield from _named(VALUES, values(plan, cluster, report))
+    if STARVED in groups:
+        yield from _named(STARVED, starved(plan, cluster, report))
 
 
 def _named(group: str, rows: Iterable[BenchRow]) -> Iterator[BenchRow]:
