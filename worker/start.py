@@ -12,12 +12,16 @@ def load(name, path):
     spec.loader.exec_module(module)
     return module
 """
+NICENESS = 5
+"""A worker gives way to its node, whose heartbeats must be in time, and to its reaper. It gets a third of the
+weight of other processes. With much less, other programs on a busy machine would starve the tasks."""
 START = f"""import os
 {LOAD}
 package, worker, program, journal, *numbers = sys.argv[1:]
 load("oncekeeper", package)
 from oncekeeper.worker.reaper import fork_worker
 fork_worker(journal, *map(int, numbers))
+os.nice({NICENESS})
 if program:
     import signal
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and other programs would, too
