@@ -28,6 +28,7 @@ from oncekeeper.node.coordinator.dependents import ended_by
 from oncekeeper.node.coordinator.flows import FlowWalks
 from oncekeeper.node.coordinator.limit_gate import too_many_reserved
 from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.economy_watch import EconomyWatch
 from oncekeeper.node.effects.flow_reader import FlowReader
@@ -188,6 +189,7 @@ class Node:
                 self.notes,
                 self._check_handlers,
             )
+        turns = BulkTurns(self.session.is_late, self._spawn)
         self.delays = DelayEffects(
             self.log,
             self._disk,
@@ -197,6 +199,7 @@ class Node:
             self.notes,
             self._feed,
             self._spawn,
+            turns,
         )
         pausable = parts.wake if isinstance(parts.wake, PausableWake) else None
         self._pacer = WakePacer(self.clock, self._woken, pausable, len(self.config.peers))
@@ -234,6 +237,7 @@ class Node:
                 self.coordinator.wants,
                 self._was_read,
                 self._pacer,
+                turns,
             ),
             delays=self.delays,
             flows=FlowReader(

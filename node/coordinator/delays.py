@@ -74,7 +74,8 @@ memory, by the machine's monotonic clock. The position cannot pass it meanwhile.
 """
 DEFERRING_MAX = 32_768
 """How many tasks may be on their way to the store. Above this, reading pauses."""
-DEFER_ROWS_MAX = 2_048
+DEFERRING_SLICES_MAX = 4_096
+DEFER_ROWS_MAX = 512
 """Rows of one write to the store. They are made on the event loop, and a long turn of the loop would delay Raft."""
 RELOAD_MS = 15_000
 """How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
@@ -320,6 +321,12 @@ class Delays:
             if piece.row is not None and self._partitions.is_ours(piece):
                 self._due_queue.moved(piece.row, piece.offset, piece.count, due_ms)
         self._written(written)
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether reading may go on. Slices count, too, because each status and each garbage collection walks
+        through all of them in one turn of the event loop."""
+        return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
 
     def _writes(self) -> Iterator[m.Effect]:
         """Writes all that has gathered. Only one write of each kind runs at a time,

@@ -8,7 +8,7 @@ from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.body_room import weight_of
 from oncekeeper.node.coordinator.dead_letters import batch_of
-from oncekeeper.node.coordinator.delays import DEFERRING_MAX, DueEntry
+from oncekeeper.node.coordinator.delays import DueEntry
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.joined_tasks import join
 from oncekeeper.node.coordinator.second_copies import to_look_up
@@ -147,7 +147,7 @@ class Reading:
                 self._state.delays.look(self._state.now_ms, self._state.wall_ms, is_open, room)
             )
             room -= self._state.delays.tasks
-            is_open = is_open and self._state.delays.tasks < DEFERRING_MAX
+            is_open = is_open and self._state.delays.keeps_up
         if is_open and not self._lines.waits_for_loads:
             self._state.effects.extend(
                 self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)

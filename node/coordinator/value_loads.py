@@ -25,7 +25,8 @@ from oncekeeper.node.coordinator.value_shelf import ValueShelf
 from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted, LoadLines
 
 FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
-COPIES_MAX = 16  # ids of one load; the event loop may have to decode a batch for each
+LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
+COPIES_MAX = 16  # ids of one load, for the same reason
 CROWDED_SWEEP_MS = 1_000
 """A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
 handlers."""
@@ -46,7 +47,7 @@ class ValueLoads:
                 self._want_reached(owned)
             if owned.is_loading or not (owned.wanted or owned.shelves):
                 continue
-            lines = list(islice(owned.wanted.values(), 2 * self._settings.sweep_rows))
+            lines = list(islice(owned.wanted.values(), min(LINES_MAX, 2 * self._settings.sweep_rows)))
             wanted = [each for line in lines if (each := self._wanted(owned, line)) is not None]
             sweep = None if owned.wanted else self._sweep(owned)
             holders = tuple(owned.unsought[: self._settings.sweep_rows])

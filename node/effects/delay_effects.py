@@ -24,6 +24,7 @@ from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.delays import RELOAD_MS, answer_of_store
 from oncekeeper.node.coordinator.resumed import is_look
 from oncekeeper.node.coordinator.value_store import ALL, load_lines
+from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart
 
@@ -99,6 +100,7 @@ class DelayEffects:
     _notes: dict[str, str]
     _feed: Callable[[m.Event], None]
     _spawn: Callable[[Coroutine[Any, Any, None]], None]
+    _turns: BulkTurns
 
     _writes = 0
     _locked_ms = 0.0  # when a row was left out last
@@ -134,7 +136,10 @@ class DelayEffects:
                     CATCH_UP_S
                 )  # if it fails, reads fail until the index is current
                 self._current_epoch = epoch
-        self.look(effect)
+        self.load(effect)
+
+    def load(self, effect: m.LoadDue | m.LoadLines) -> None:
+        self._turns.add(lambda: self.look(effect))
 
     def look(self, effect: m.StoreRead) -> None:
         self._log.ask(
@@ -189,6 +194,8 @@ class DelayEffects:
         number = self._writes
         self._writing.add(number)
         event = await self._patient.run(lambda log: self._answer(log, effect))
+        if is_defer:
+            await self._turns.wait()  # the coordinator has work for each row
         self._writing.discard(number)
         self._crash.reached("after_defer", is_defer)
         self._feed(event)

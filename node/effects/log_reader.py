@@ -14,6 +14,7 @@ from oncekeeper.log.partitioning import MARKED_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
 from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.ports import GuardPart, LogPart, ReadSpan, RecordsPart
@@ -22,12 +23,24 @@ _log = logging.getLogger("oncekeeper.node")
 
 HISTORY_WAIT_MS = 100
 READ_BYTES_MAX = 8 << 20
+MARKED_READ_MAX = m.ValueSettings().read_max
 REST_MS = 1
 SMALL_READ_TASKS = 64
 
 
 def _is_marked(item: Item) -> bool:
     return type(item) is Fetched and bool(item.batch.per)
+
+
+def _for_one_turn(items: list[Item]) -> list[Item]:
+    """Leaves the rest for the next read once enough tasks have a rule for their value.
+
+    Each of them may need a line. The coordinator asks for fewer only after it has met such tasks."""
+    marked = 0
+    for count, item in enumerate(items, 1):
+        if _is_marked(item) and (marked := marked + item.end - item.base) >= MARKED_READ_MAX:
+            return items[:count]
+    return items
 
 
 def _is_load(item: Item) -> bool:
@@ -49,6 +62,7 @@ class LogReader:
     _wants: Callable[[m.Read], bool]
     _feed: Callable[..., None]
     _pacer: WakePacer
+    _turns: BulkTurns
     _answers: list[m.WasRead] = field(factory=list, init=False)
     _locked: set[int] = field(factory=set, init=False)  # partitions whose next task needs a missing key
     _rests: bool = field(default=False, init=False)  # a large read has just held up the event loop
@@ -93,6 +107,9 @@ class LogReader:
         self._guard.has_read(
             max((each.batch.submitted_ms for each in items if type(each) is Fetched), default=0)
         )
+        count = len(items)
+        if count > 1 and items[-1].end - effect.offset > MARKED_READ_MAX:
+            items = _for_one_turn(items)
         next_offset = items[-1].end if items else effect.offset
         tasks, size = next_offset - effect.offset, sum(map(bytes_of, items))
         is_large = size >= ROW_BYTES_MAX or (tasks >= MARKED_TASKS_MAX and any(map(_is_marked, items)))
@@ -105,9 +122,15 @@ class LogReader:
         few_tasks = max(min(SMALL_READ_TASKS, effect.tasks_max), effect.tasks_max - BATCH_TASKS_MAX)
         exhausted = tasks < few_tasks and len(items) < READ_ITEMS_MAX // 2 and size < ROW_BYTES_MAX
         self._pacer.count(len(items) if tasks == len(items) else sum(map(_is_load, items)))
+        answer = m.WasRead(
+            effect.partition, effect.epoch, tuple(items), next_offset, exhausted and len(items) == count
+        )
+        if is_large:
+            self._turns.add(lambda: self._feed(answer))
+            return
         if not self._answers:
             asyncio.get_running_loop().call_soon(self._answer)
-        self._answers.append(m.WasRead(effect.partition, effect.epoch, tuple(items), next_offset, exhausted))
+        self._answers.append(answer)
 
     def _answer(self) -> None:
         """Feeds all reads of one turn of the event loop together, so that their tasks share a claim."""

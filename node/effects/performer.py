@@ -164,7 +164,9 @@ class Performer:
                 self._spawn(self._forward(ticket, tasks))
             case m.LoadDue() | m.LoadLines() if self._delays.may_lag(effect):
                 self._spawn(self._delays.look_when_current(effect))
-            case m.LoadDue() | m.FetchDue() | m.LookUp() | m.LoadLines():
+            case m.LoadDue() | m.LoadLines():
+                self._delays.load(effect)
+            case m.FetchDue() | m.LookUp():
                 asyncio.get_running_loop().call_soon(self._delays.look, effect)
             case _:
                 assert_never(effect)

@@ -27,6 +27,7 @@ from oncekeeper.raft.ledger.state import LedgerSettings, Session
 _log = logging.getLogger("oncekeeper.session")
 
 HAND_ON_MS = 500
+LATE_BEATS = 1.1
 LEAVE_MS = 2_000
 LEAVE_LOOK_S = 0.05
 
@@ -112,6 +113,14 @@ class SessionKeeper:
             except TimeoutError:
                 # Without waiting for the answer. Otherwise a slow ledger would delay each renewal twice.
                 self._spawn(self._beat(self.session))
+
+    def is_late(self) -> bool:
+        """Whether the next heartbeat should have been confirmed by now."""
+        config = self._config
+        age_ms = (
+            config.session_timeout_ms - config.fence_margin_ms - self.lease.left_ms(self._clock.lease_ms())
+        )
+        return age_ms > LATE_BEATS * config.heartbeat_ms
 
     async def hand_on(self) -> None:
         """Tells the ledger that this node takes no more tasks, while its last ones end. Call it before ``leave``.

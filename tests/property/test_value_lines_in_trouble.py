@@ -222,7 +222,9 @@ def test_kafka_is_asked_for_its_end_after_a_load_has_found_rows_that_were_not_re
 
     log = SimpleNamespace(group=object(), ask=lambda work, answer, _: answer(work(world.log)))
     crash, fed = SimpleNamespace(reached=lambda *_: None), []
-    effects = DelayEffects(log, SimpleNamespace(run=run), None, None, crash, {}, fed.append, asyncio.run)
+    effects = DelayEffects(
+        log, SimpleNamespace(run=run), None, None, crash, {}, fed.append, asyncio.run, None
+    )
     effects.look(m.LoadLines(row.partition, 1, (LineWanted(row.line, 0, 16),), 16, None, read_to))
     assert [([each for each, _ in event.found], event.log_end) for event in fed] == [([row], log_end)]
 

@@ -1,16 +1,19 @@
-"""Which rows count as the load that makes a node read less often (node/effects/wake_pacer.py)."""
+"""How much a node reads in one turn, and which rows make it read less often (node/effects/wake_pacer.py)."""
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler, SimulatedClock, current
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.log_reader import LogReader
 
 
@@ -24,6 +27,61 @@ async def test_a_flood_of_one_value_does_not_make_the_others_wait(
         log.append([TaskBatch(handler="pay", ids=ids, bodies=bodies, per="account concurrency=2")])
     reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
 
-    LogReader(reads, Mock(), Mock(), {}, lambda _: True, Mock(), pacer).perform(m.Read(0, 1, 0, 8_192))
+    LogReader(reads, Mock(), Mock(), {}, lambda _: True, Mock(), pacer, Mock()).perform(
+        m.Read(0, 1, 0, 8_192)
+    )
 
     pacer.count.assert_called_once_with(load)
+
+
+@pytest.mark.parametrize(("per", "wanted"), [("", (2_048, True)), ("account concurrency=2", (512, False))])
+async def test_a_read_ends_early_only_if_its_tasks_may_need_lines(per: str, wanted: tuple[int, bool]) -> None:
+    log, fed = MemoryLog(1), asyncio.Queue()
+    log.append(
+        [TaskBatch(handler="pay", ids=Ids(((1, 2_048),)), bodies=(b'{"account":7}',) * 2_048, per=per)]
+    )
+    reads = SimpleNamespace(read=lambda wanted, answer, _: answer(log.read(*wanted)))
+    reader = LogReader(
+        reads,
+        Mock(),
+        Mock(),
+        {},
+        lambda _: True,
+        fed.put_nowait,
+        Mock(),
+        BulkTurns(lambda: False, asyncio.create_task),
+    )
+
+    reader.perform(m.Read(0, 1, 0, 65_536))
+
+    answer = await fed.get()
+    assert (answer.next_offset, answer.exhausted) == wanted
+
+
+async def test_a_message_that_needs_several_turns_waits_for_one_piece_of_bulk_work() -> None:
+    turns, done, ended = BulkTurns(lambda: False, asyncio.create_task), [], asyncio.Event()
+    for number in range(3):
+        turns.add(lambda number=number: done.append(number))
+    turns.add(ended.set)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    done.append("heartbeat")
+    await ended.wait()
+    assert done == [0, "heartbeat", 1, 2]
+
+
+@pytest.mark.parametrize(("late_s", "second_s"), [(0, 1), (3, 3), (100, 9)])
+def test_bulk_work_rests_while_a_heartbeat_is_late_but_not_for_ever(late_s: int, second_s: int) -> None:
+    scheduler, began = Scheduler(0), []
+    loop = ProcessLoop(scheduler, SimulatedClock(scheduler, 1.0, 0), 1, "n1", Mock())
+    turns = BulkTurns(lambda: scheduler.now < late_s, loop.create_task)
+
+    def work() -> None:
+        began.append(round(scheduler.now))
+        scheduler.wait(loop, 1.0)
+
+    loop.call_soon(turns.add, work)
+    loop.call_soon(turns.add, work)
+    scheduler.run(20.0)
+    current.end()
+    assert began == [0, second_s]
