@@ -37,6 +37,7 @@ SEARCHED = 200
 
 FIRST = {
     "absence-is-proof": 2,
+    "acknowledged-during-the-sync": 3,
     "answered-before-the-commit": 1,
     "barrier-lies": 5,
     "blocked-unseen": 1,
@@ -67,6 +68,7 @@ FIRST = {
     "runs-after-its-grace": 17,
     "second-try-has-the-last-word": 8,
     "snapshot-without-retries": 19,
+    "stands-after-a-slow-sync": 4,
     "stored-tail-goes-first": 0,
     "sweeper-drops-first": 3,
     "testimony-twice": 13,
@@ -138,6 +140,9 @@ RUNS = {
             for told in ("known key", "new or known key", "KeyConflict", "UnknownAppend")
         },
     ),
+    "disks are slow": (RunOptions(fault="slow disk"), 5, set()),
+    "disks stall": (RunOptions(fault="disk stalls"), 5, set()),
+    "nodes are starved": (RunOptions(fault="starved"), 5, set()),
     "members change": (RunOptions(members=True), 10, {"a vote was given", "a vote was taken"}),
     "hundreds of requests wait for peers that stall": (RunOptions(fault="crowd"), 2, {"crowd is answered"}),
     "many remote workers come and go": (RunOptions(workers=12), 2, {"LeaseOpened"}),

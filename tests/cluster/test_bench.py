@@ -105,3 +105,16 @@ def test_an_aged_node_is_measured_and_its_start_needs_hardly_more_memory_than_it
     assert 0 < start["start_mb"] <= 1.2 * start["running_mb"]
     assert turns["snapshot_mb"] > 10
     assert turns["loop_ms"]["max"] > 0
+
+
+@pytest.mark.nightly
+def test_starved_nodes_are_measured_and_run_no_task_twice(tmp_path):
+    small = ("--tasks", "2000", "--seconds", "1", "--dir", str(tmp_path))
+    *rates, losses = (
+        row["samples"] for row in oncekeeper(tmp_path, "bench", "--only", "starved", *small)["rows"]
+    )
+    assert [set(each) for each in rates] == [{"tasks_s", "cores"}] * 5
+    assert set(losses) == {"leases_lost", "term"}
+    (kept,) = tmp_path.iterdir()
+    numbers = list(NUMBER.iter_unpack((kept / "effects").read_bytes()))
+    assert len(numbers) == len(set(numbers)) > 0

@@ -35,7 +35,7 @@ def starved(plan: BenchPlan, cluster: ClusterDirectory, report: Callable[[str], 
             yield _rate("a tenth of a core each, while they read the backlog", nodes, starved_s)
         yield _rate("right after that", nodes, plan.live_s)
         nodes.api.act(f"{queue}/pause")
-        eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, 0.5)
+        eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, plan.live_s)
         nodes.api.act(f"{queue}/resume")
         report("starved: loading them")
         yield _rate("the backlog is in the store", nodes, plan.live_s)
