@@ -92,11 +92,9 @@ class BlockedTasks:
             before = before_as_walked(walked, flow.if_fails, batch.ids)
         else:
             return self.stalls.get(first.due_ms)
-        is_open = any(
-            span.outcome in (Outcome.NEW, Outcome.EARLY) for span in node.ledger.classify(batch.ids)
-        )
+        example = _first_open(node, batch)
         awaited = before.awaited
-        if awaited is None or not is_open:
+        if awaited is None or example is None:
             return None
         state = node.ledger.describe(awaited).state
         if state not in ("new", "unallocated"):
@@ -120,7 +118,7 @@ class BlockedTasks:
             return None
         if when_executed(before.key, first.may_have_run) != first.due_ms:
             tasks = first.count  # the other rows need not have this task before them
-        task = id_text(next(iter(batch.ids)))
+        task = id_text(example)
         return Stall(
             state, tasks, (batch.handler,), (), task, f"Task {task} waits for task {id_text(awaited)}."
         )
@@ -131,6 +129,16 @@ class BlockedTasks:
         self._followed.add(awaited)
         self._to_follow -= 1
         return await ends_in_circle(node, awaited)
+
+
+def _first_open(node: LedgerAndLog, batch: TaskBatch) -> TaskId | None:
+    """Returns the first task that still waits. A cancel that was cut short leaves its task in the row."""
+    at = 0
+    for span in node.ledger.classify(batch.ids):
+        if span.outcome in (Outcome.NEW, Outcome.EARLY):
+            return next(iter(batch.ids.part(at, 1)))
+        at += span.count
+    return None
 
 
 def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:

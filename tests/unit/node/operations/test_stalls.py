@@ -218,6 +218,14 @@ def test_dependents_of_a_cancelled_task_are_stuck_until_it_is_retried(one: Watch
     assert one.after(1_000) == []
 
 
+def test_the_example_of_blocked_tasks_is_one_that_still_waits(one: Watched) -> None:
+    sent = one.world.submit("send", 2, after=NEVER_SUBMITTED)
+    one.after()
+    one.world.propose((Cancel(sent.part(0, 1), "eve"),))
+    one.after(1_000)
+    assert [stall.task for stall in one.watch.stalls] == [id_text(list(sent)[1])]
+
+
 def test_a_dependent_of_an_unknown_task_is_stuck_until_it_is_cancelled(one: Watched) -> None:
     sent = one.world.submit("send", 1, after=NEVER_SUBMITTED)
     assert one.after(STALL_MS) == [], "its transaction may still commit"
