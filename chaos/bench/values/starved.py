@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from oncekeeper import Client
+from oncekeeper.chaos.bench.core_quota import throttled
 from oncekeeper.chaos.bench.counting import check_not_twice, effects
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.nodes import BenchNodes, running_nodes
 from oncekeeper.chaos.bench.processes import cpu_s, family
-from oncekeeper.chaos.bench.throttle import throttled
 from oncekeeper.chaos.bench.values import app as values_app
 from oncekeeper.chaos.bench.values.backlog import READ_S_MAX
 from oncekeeper.chaos.harness.waiting import eventually
