@@ -14,7 +14,17 @@ from oncekeeper.node.api import PeerUnreachable
 from oncekeeper.node.http.openapi import document
 from oncekeeper.node.http.requests import HandlerSignature
 from oncekeeper.node.http.routes import ROUTES
-from oncekeeper.raft.ledger.commands import AllocateIds, RaiseVersion, Result, Rule, Verdict
+from oncekeeper.raft.ledger.commands import (
+    Advance,
+    AllocateIds,
+    Claim,
+    Heartbeat,
+    RaiseVersion,
+    Result,
+    Rule,
+    Verdict,
+)
+from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import Caller, FakeDeploys, FakeNode, handler, one
 
 DOCUMENT = document(ROUTES, "0.1.0")
@@ -114,6 +124,7 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         ),
         "change_vote": ("/v1/members/vote", {"node": "n3", "votes": False}),
         "remove_member": ("/v1/members/remove", {"node": "n3"}),
+        "lost": ("/v1/nodes/lost", {"name": "n4"}),
         "deploy": ("/v1/deployments", {"text": "e30=", "signature": "e30="}),
         "check_deployment": ("/v1/deployments/check", {"text": "e30=", "signature": "e30="}),
         "wheel": (f"/v1/deployments/wheel?sha256={'0' * 64}", None),
@@ -146,13 +157,12 @@ async def test_what_is_answered_fits_what_is_documented(node: FakeNode, call: Ca
         return {"clear": True}
 
     node.answers["n2"] = of_n2
-    session = node.join()
-    both = (session, node.join("n1"))
-    node.apply(RaiseVersion(2, both))
-    node.apply(RaiseVersion(3, both))
-    node.apply(RaiseVersion(4, both))
-    node.apply(RaiseVersion(5, both))
-    node.apply(RaiseVersion(6, both), AllocateIds(1))
+    session, absent = node.join(), node.join("n4")
+    live = (session, node.join("n1"))
+    node.apply(*(RaiseVersion(version, (*live, absent)) for version in range(2, NEWEST + 1)), AllocateIds(1))
+    node.apply(Claim(absent, one(8), grace_ms=45_000))
+    for _ in range(5):
+        node.apply(Advance("n1", 1000), *map(Heartbeat, live))
     node.settle(session, one(7), Result.DEAD)
     node.settle(session, one(2), Result.DONE)
     node.settle(session, one(4), Result.DOUBT)

@@ -420,7 +420,7 @@ def test_14_a_snapshot_is_the_machines_own_bytes_and_the_living_process_installs
     assert node.engine.first_index == 1  # and the journal still holds everything
     install()
     assert node.snapshots.current is not None
-    assert node.snapshots.current.state == state
+    assert bytes(node.snapshots.current.state) == state
 
 
 def test_14_a_snapshot_that_cannot_be_written_costs_nothing_and_is_tried_again():
