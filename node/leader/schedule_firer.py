@@ -36,6 +36,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, Final
 
 from attrs import define, field
@@ -98,12 +99,13 @@ class Due:
     passed_ms: int = 0
     missed: int = 0
 
-    def commands(self, name: str, revision: int) -> list[Command]:
+    def commands(self, name: str, schedule: Schedule) -> list[Fire]:
+        revision, last_ms = schedule.revision, max(schedule.since_ms, schedule.fired_ms)
         if self.passed_ms:
-            return [Fire(name, revision, self.passed_ms, False, self.missed)]
+            return [Fire(name, revision, self.passed_ms, False, self.missed, last_ms)]
         return [
-            Fire(name, revision, at_ms, True, 0 if number else self.missed)
-            for number, at_ms in enumerate(self.times)
+            Fire(name, revision, at_ms, True, self.missed if after_ms == last_ms else 0, after_ms)
+            for after_ms, at_ms in pairwise((last_ms, *self.times))
         ]
 
 
@@ -320,6 +322,11 @@ class ScheduleFirer:
             self._reached("before_fire")
             answers = await self._propose(tuple(commands))
             self._reached("after_fire")
+            for each, answer in zip(commands, answers, strict=True):
+                if each.missed and isinstance(answer, Done):
+                    _log.warning(
+                        "schedule %s: %d firings were missed and are left out", each.name, each.missed
+                    )
             await self._launch()
             if not any(isinstance(answer, Done) for answer in answers):
                 return AGAIN_MS  # another node was quicker, or the room for firings is full
@@ -377,9 +384,9 @@ class ScheduleFirer:
         if self._unwritable.pop(queue, None) is not None:
             self._notes.pop(_note_of(queue), None)
 
-    async def _due(self) -> list[Command]:
+    async def _due(self) -> list[Fire]:
         """Returns the commands for the schedules that are due now, and updates ``_next``."""
-        commands: list[Command] = []
+        commands: list[Fire] = []
         schedules = self._ledger.schedules
         for name in self._next.keys() - schedules.keys():
             del self._next[name]
@@ -395,9 +402,7 @@ class ScheduleFirer:
                 continue
             timetable = schedule.timetable
             owed = due(schedule, parse(timetable.when, timetable.zone), now_ms, self._late_ms)
-            commands += owed.commands(name, schedule.revision)
-            if owed.missed:
-                _log.warning("schedule %s: %d firings were missed and are left out", name, owed.missed)
+            commands += owed.commands(name, schedule)
             await asyncio.sleep(0)  # after a long stop all schedules are due; let Raft work in between
             if len(commands) >= DECIDED_MAX:
                 break

@@ -433,6 +433,7 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     at_ms: int
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0  # how many earlier firings ``catch_up`` leaves out
+    after_ms: int = 0  # Stale unless this is the last time that was decided; 0: any. Version 7
 
 
 class Launched(msgspec.Struct, frozen=True, array_like=True, tag="N"):

@@ -8,7 +8,8 @@ each step, and the task still runs once:
 - a leader that dies before ``Fire`` is decided has changed nothing;
 - a leader that dies after it leaves the firing in the ledger, where the next leader finds it;
 - a task that was appended twice is claimed once;
-- a leader that was replaced, and does not know it yet, can decide nothing, because it has no majority.
+- a leader that stood still, and was replaced, may take times for missed that its successor has fired. So each
+  ``Fire`` names the time that it follows, and is refused if another one was decided since.
 
 The ledger does not decide when a firing is due, because it has no wall clock and does not interpret timetables.
 It does decide whether a firing is left out because the last one's task has not ended (raft/ledger/overlaps.py).
@@ -53,6 +54,7 @@ CATCH_UPS: Final = ("none", "latest", "all")
 OWNERS: Final = ("code", "hand")
 WHEN_BYTES_MAX: Final = 256
 TIME_MS_MAX: Final = 2**47  # the year 6429; Python cannot show years above 9999
+AFTER_SINCE: Final = 7
 _MISSED_MAX: Final = 2**40
 _TTR_MS_MAX: Final = 2**40
 
@@ -131,7 +133,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
     known = state.schedules.get(name)
     if known is None or known.paused or known.revision != command.revision:
         return Stale()
-    if at_ms <= max(known.fired_ms, known.since_ms):
+    last_ms = max(known.fired_ms, known.since_ms)
+    if at_ms <= last_ms or (state.version >= AFTER_SINCE and command.after_ms not in (0, last_ms)):
         return Stale()
     runs, overlap = command.runs, overlap_of(state, name)
     if runs and holds_back(state, overlap):

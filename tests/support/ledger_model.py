@@ -205,7 +205,7 @@ class Decoder:
             case 22:
                 return PauseSchedule(name, c % 3 == 0, "me", last + b % 50 + 1)
         revision = (known.revision if known else 1) - (d % 9 == 8)
-        return Fire(name, revision, max(1, last + b % 60 - 10), c % 4 != 0, c % 3)
+        return Fire(name, revision, max(1, last + b % 60 - 10), c % 4 != 0, c % 3, (0, last, last, 1)[d % 4])
 
     def learn(self, answer: Answer, fence: int) -> None:
         if isinstance(answer, Joined):

@@ -209,10 +209,13 @@ class NaiveLedger:
                 known.paused = paused
                 if not paused:
                     known.since_ms = max(known.since_ms, now_ms)
-            case Fire(name, revision, at_ms, runs, missed):
+            case Fire(name, revision, at_ms, runs, missed, after_ms):
                 if known is None or known.paused or known.revision != revision or at_ms <= known.since_ms:
                     return Stale()
                 if any(at_ms <= earlier for earlier, _ in known.decided):
+                    return Stale()
+                last_ms = max([known.since_ms, *(earlier for earlier, _ in known.decided)])
+                if self.version >= 7 and after_ms and after_ms != last_ms:
                     return Stale()
                 known.decided.append((at_ms, runs))
                 known.missed += missed

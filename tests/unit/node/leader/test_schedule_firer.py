@@ -10,7 +10,14 @@ import pytest
 
 from oncekeeper.message.envelope import decode_task, encode_task
 from oncekeeper.message.rows import decode_batch, encode_batch
-from oncekeeper.node.leader.schedule_firer import BACKLOG_MAX, UNTRIED_MAX, declarations, declared, firing_id
+from oncekeeper.node.leader.schedule_firer import (
+    BACKLOG_MAX,
+    UNTRIED_MAX,
+    declarations,
+    declared,
+    due,
+    firing_id,
+)
 from oncekeeper.raft.ledger.commands import DeleteSchedule, Fire, Join, PauseSchedule, RaiseVersion, Stale
 from oncekeeper.schedules import Cron, parse
 from oncekeeper.worker.messages import HandlerInfo
@@ -269,6 +276,23 @@ def test_what_a_leader_decided_before_a_pause_and_never_said_fires_nothing_after
     world.now_ms += SECOND
     turn(leader)
     assert world.fired("tick", SECOND) == times(66, 66)
+
+
+def test_a_leader_that_stood_still_leaves_out_no_time_that_its_successor_has_not_missed() -> None:
+    world = World()
+    for version in range(world.ledger.version + 1, 8):
+        world.apply(RaiseVersion(version, ()))
+    world.put("tick", "every 1s", "none")
+    known_before_the_pause = world.ledger.schedules["tick"]
+    for _ in range(600):
+        world.now_ms += SECOND
+        turn(Leader(world))
+    world.now_ms += SECOND
+    owed = due(known_before_the_pause, parse("every 1s", ""), world.now_ms, 60 * SECOND)
+    assert owed.missed == 601
+    assert world.apply(*owed.commands("tick", known_before_the_pause)) == (Stale(),)
+    turn(Leader(world))
+    assert world.fired("tick", SECOND) == times(1, 601)
 
 
 def test_a_schedule_that_this_machine_cannot_read_stands_still_and_says_so_and_others_go_on() -> None:
