@@ -126,7 +126,7 @@ def _grant(
     if not (command.needs_place and state.version >= VALUES_SINCE):
         _grant_within(state, command, budget, part, old, spans)
         return
-    for ids, count, has_place in cut(part[0], state.values.may_claim(part[0])):
+    for ids, count, has_place in cut(part[0], state.values.may_claim(part[0], state.version)):
         if has_place:
             _grant_within(state, command, budget, (ids, count), old, spans)
         else:

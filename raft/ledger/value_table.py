@@ -24,6 +24,8 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
+IN_TURNS_SINCE = 7
+"""A recovery may give an ordered value several places. From this version on, only the first can be claimed."""
 UNCLAIMED_MAX = 32
 """How many tasks of one value may have a place and wait for a worker. So one value cannot fill a node's lanes."""
 PLACES_MAX = 1_048_576
@@ -130,24 +132,25 @@ class ValueTable:
             free = min(free, rule.starts - self.starts.of(key) - waiting)
         return free if free > 0 else 0
 
-    def wait_ms(self, place: ValuePlace, granted: int = 0) -> int:
+    def wait_ms(self, place: ValuePlace, granted: int = 0, version: int = IN_TURNS_SINCE) -> int:
         """Returns 0 if the limits of its value let this task be claimed now, else when to look again. ``granted``:
-        how many other tasks of the value are about to be claimed."""
+        how many other tasks of the value are about to be claimed. ``version``: that of the ledger's rules."""
         rule = place.rule
         if rule.starts and self.starts.of(place.key) + granted >= rule.starts:
             return min(max(rule.window_ms // rule.starts // 10, RUNNING_LOOK_MS), RATE_LOOK_MS_MAX)
         value = self._values[place.key]
         is_full = 0 < rule.at_once <= value.running + granted
-        if rule.debounce_ms:  # else the retry of an earlier run could undo this one with older arguments
+        # The retry of a debounced task could otherwise undo a later run, with older arguments.
+        if rule.debounce_ms or (rule.ordered and version >= IN_TURNS_SINCE):
             is_full |= next(iter(value.places)) != place.id
         return RUNNING_LOOK_MS if is_full else 0
 
-    def may_claim(self, ids: Ids) -> list[tuple[int, bool]]:
+    def may_claim(self, ids: Ids, version: int) -> list[tuple[int, bool]]:
         """Returns (count, whether they may be claimed) for the ids in their order."""
         allowed: list[bool] = []
         granted: dict[bytes, int] = {}
         for place in map(self.places.get, ids):
-            if place is None or self.wait_ms(place, before := granted.get(place.key, 0)):
+            if place is None or self.wait_ms(place, before := granted.get(place.key, 0), version):
                 allowed.append(False)
             else:
                 granted[place.key] = before + 1

@@ -72,7 +72,8 @@ letters can be closed, tasks hold places for their values (raft/ledger/values.py
 (raft/ledger/leases.py), and a schedule can leave out firings that would overlap (raft/ledger/overlaps.py).
 From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
 keys are remembered (raft/ledger/key_keeping.py).
-From version 7 on, claims outlast a pause of their holder (raft/ledger/absences.py)."""
+Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names the time that it follows
+(raft/ledger/schedules.py), and the places of an ordered value take turns (``IN_TURNS_SINCE``)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

@@ -143,7 +143,7 @@ class NaiveValues(NaiveLedger):
 
     def must_wait(self, each: TaskId, rule: ValueRule, running: int, started: int) -> bool:
         first = next(other for other, place in self.places.items() if place.key == self.places[each].key)
-        is_behind = bool(rule.debounce_ms) and first != each
+        is_behind = bool(rule.debounce_ms or (rule.ordered and self.version >= 7)) and first != each
         return is_behind or 0 < rule.at_once <= running or 0 < rule.starts <= started
 
     def settle(self, session: int, settlement: Settlement, each: TaskId) -> Said:

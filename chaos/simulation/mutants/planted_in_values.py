@@ -67,7 +67,7 @@ _IN_LEDGER = (
     _plant(
         "debounce-overtakes-a-retry",
         "a debounced task starts while the one before it waits for a retry",
-        edit(ValueTable, "wait_ms", "if rule.debounce_ms:", "if False:"),
+        edit(ValueTable, "wait_ms", "if rule.debounce_ms or ", "if "),
     ),
 )
 _IN_COORDINATOR = (

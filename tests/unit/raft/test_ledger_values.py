@@ -130,6 +130,20 @@ def test_an_ordered_task_keeps_its_place_through_retries_doubt_and_death():
     assert it.admit(2) == [PLACED]
 
 
+@pytest.mark.parametrize(("version", "outcome"), [(6, GRANTED), (7, LIMITED)])
+def test_a_task_that_a_recovery_has_parked_waits_for_the_earlier_place_of_its_value(version, outcome):
+    it = Values(ORDERED)
+    it.raise_version(version)
+    it.admit(1)
+    it.start(1)
+    it.end(1, Result.RETRY)
+    it.each(Claim(it.session, ids_of([2])))
+    it.end(2, Result.DEAD)
+    it.admit(2)
+    it.do(Revive(ids_of([2])))
+    assert it.start(2) == [outcome]
+
+
 @pytest.mark.parametrize("if_dead", ["wait", "run"])
 def test_the_next_task_goes_on_after_a_dead_letter_that_is_closed_or_may_be_passed(if_dead):
     it = Values(ValueRule("account", ordered="account", if_dead=if_dead))
