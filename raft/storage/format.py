@@ -94,10 +94,12 @@ class SegmentHeader:
 
 
 def segment_version(data: bytes) -> int | None:
-    """Returns the format version of the file, or None if it is no segment at all."""
+    """Returns the format version in which the file was written, or None if it is no segment at all."""
     if len(data) < 12 or data[:8] != SEGMENT_MAGIC:
         return None
-    return int(_U32.unpack_from(data, 8)[0])
+    # If the checksum fits our version, then another number in the file has rotted.
+    as_ours = SEGMENT_MAGIC + _U32.pack(FORMAT_VERSION) + data[12 : _SEGMENT.size + VOTE_BYTES_MAX + 4]
+    return FORMAT_VERSION if decode_segment_header(as_ours) else int(_U32.unpack_from(data, 8)[0])
 
 
 def decode_segment_header(data: bytes) -> tuple[SegmentHeader, int] | None:

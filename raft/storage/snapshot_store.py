@@ -236,14 +236,18 @@ class SnapshotStore:
         if len(data) < _HEADER.size or data[:8] != MAGIC:
             raise SnapshotDamaged(path, "this is no whole snapshot header")
         _, version, _, *fields, crc = _HEADER.unpack(data)
-        if version > FORMAT_VERSION:
+        header = SnapshotHeader(*fields)
+        # If the checksum fits our version, then the number is what has rotted.
+        if (
+            version > FORMAT_VERSION
+            and header.encode()[_HEADER_CHECKED_BYTES:] != data[_HEADER_CHECKED_BYTES:]
+        ):
             raise SnapshotRefused(
                 f"{path} has snapshot format {version}, and this program knows formats up to {FORMAT_VERSION}: "
                 "start it with the version that wrote it, or a later one"
             )
         if crc32c(data[:_HEADER_CHECKED_BYTES]) != crc:
             raise SnapshotDamaged(path, "the header fails its check")
-        header = SnapshotHeader(*fields)
         if header.cluster != self._cluster:
             raise SnapshotRefused(
                 f"{path} belongs to cluster {header.cluster.hex()}, and this node to {self._cluster.hex()}"

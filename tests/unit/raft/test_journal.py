@@ -110,16 +110,27 @@ def test_segments_without_their_mark_and_a_mark_without_segments_are_damage(tmp_
         RaftJournal.open(tmp_path)
 
 
-def test_a_newer_format_and_another_cluster_are_refused(tmp_path: Path) -> None:
+def test_a_newer_format_and_another_cluster_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     RaftJournal.open(tmp_path, cluster_id=CLUSTER).close()
     with pytest.raises(JournalRefused, match=f"belongs to cluster {CLUSTER}"):
         RaftJournal.open(tmp_path, cluster_id="cd" * 16)
+    with monkeypatch.context() as later:
+        later.setattr("oncekeeper.raft.storage.format.FORMAT_VERSION", 9)
+        RaftJournal.open(tmp_path / "later").close()
+    with pytest.raises(JournalRefused, match="journal format 9, and this program knows formats up to 1"):
+        RaftJournal.open(tmp_path / "later")
+
+
+def test_a_rotten_version_number_is_damage_and_no_newer_format(tmp_path: Path) -> None:
+    RaftJournal.open(tmp_path).close()
     path = newest(tmp_path)
     data = bytearray(path.read_bytes())
     data[8] = 9
     path.write_bytes(data)
-    with pytest.raises(JournalRefused, match="journal format 9, and this program knows formats up to 1"):
-        RaftJournal.open(tmp_path, cluster_id=CLUSTER)
+    with pytest.raises(JournalDamaged, match="the segment's header fails its check"):
+        RaftJournal.open(tmp_path)
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from oncekeeper.chaos.simulation.machines.files import PowerLost, SimulatedFiles
+from oncekeeper.raft.storage import snapshot_store
 from oncekeeper.raft.storage.journal import RaftJournal, quarantine
 from oncekeeper.raft.storage.snapshot_store import (
     Snapshot,
@@ -113,13 +114,22 @@ def test_a_cut_snapshot_is_damaged() -> None:
             store.load()
 
 
-def test_a_newer_format_and_another_cluster_are_refused() -> None:
+def test_a_newer_format_and_another_cluster_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     files, _ = stored(cluster_id="ab" * 16)
     with pytest.raises(SnapshotRefused, match="belongs to cluster abab"):
         SnapshotStore("/raft", files=files, cluster_id="cd" * 16).load()
-    files.open("/raft/snapshot").pwrite(b"\x07", 8)
+    with monkeypatch.context() as later:
+        later.setattr(snapshot_store, "FORMAT_VERSION", 7)
+        _, store = stored()
     with pytest.raises(SnapshotRefused, match="snapshot format 7"):
-        SnapshotStore("/raft", files=files, cluster_id="ab" * 16).load()
+        store.load()
+
+
+def test_a_rotten_version_number_is_damage_and_no_newer_format() -> None:
+    files, store = stored()
+    files.open("/raft/snapshot").pwrite(b"\x07", 8)
+    with pytest.raises(SnapshotDamaged, match="the header fails its check"):
+        store.load()
 
 
 def test_an_older_snapshot_never_takes_the_place_of_a_later_one() -> None:
