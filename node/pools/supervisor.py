@@ -445,9 +445,15 @@ class WorkerSupervisor:
         if (words or slot.refused) and not slot.has_run and is_needed and not is_by_node:
             # The next process gets the same tasks, and may end like this one.
             self._try_again(slot, f"no task could start in it: {why}")
-        if is_by_node and is_needed and self._wanted[slot.kind] > WARM.get(slot.kind, math.inf):
-            self._wanted[slot.kind] -= 1  # they were killed together; ``add`` starts one at a time
+        if is_by_node:
+            self._do_without(slot)
         self._fill(slot.kind)
+
+    def _do_without(self, slot: Slot) -> None:
+        """Wants no successor for a process that was started on demand, and killed for the lease. Many are killed
+        together, and ``add`` starts one at a time."""
+        if not (slot.is_spare or slot.retiring) and self._wanted[slot.kind] > WARM.get(slot.kind, math.inf):
+            self._wanted[slot.kind] -= 1
 
     def _is_by_node(self, process: WorkerProcess, status: int) -> bool:
         """Whether the process has ended because the node stops, or has lost its lease."""
@@ -480,6 +486,8 @@ class WorkerSupervisor:
         has_room = slot.is_single or any(other.process is None for other in self.slots[slot.kind])
         if may_wait and not has_room and not slot.is_spare:
             return  # all spare slots have retiring processes, so this one keeps working until one of them has ended
+        if slot.process is not None and slot.process.killed_for == "fenced":
+            self._do_without(slot)
         slot.retiring = True
         slot.ready = False
         # The worker returns the tasks that wait there as not started.

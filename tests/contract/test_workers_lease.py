@@ -51,10 +51,13 @@ async def test_a_worker_outlives_the_ends_of_leases_until_it_has_got_a_task(tmp_
         await it.pools.stop(grace_s=0.0)
 
 
-async def test_processes_apart_that_end_with_the_lease_come_back_only_when_needed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("watchdog_looks", [False, True])
+async def test_processes_apart_that_end_with_the_lease_come_back_only_when_needed(tmp_path, watchdog_looks):
     async with bench(tmp_path / "work", cpu_workers=0) as it:
         number = await start_nap(it, tmp_path / "marks", runs_apart=True)
         it.pools.kill_all()
+        if watchdog_looks:  # between the kill and the end
+            it.pools._supervisor.watchdog._look()
         await it.ends(number, 1)
         assert not workers(it, APART)
         it.pools.set_lease(LEASE_FOR_EVER)
