@@ -311,6 +311,7 @@ class Judge(RunRecord):
 
     def _lapsed(self, event: c.SessionClosed | c.ReachChanged) -> None:
         """Checks that the node has stopped starting tasks, by its own clock, before its session lapses."""
+        self.expected_starts.lapsed.add(event.node)
         left_ms = self._lease_left_ms(event.node, event.session)
         if left_ms > 0:
             text = f"session {event.session} of {event.node} lapsed, and its lease has {left_ms} ms left"

@@ -50,9 +50,8 @@ from oncekeeper.chaos.simulation.users.upgrader import install_new_release
 from oncekeeper.chaos.simulation.workload import CODED
 from oncekeeper.chaos.simulation.world import LONG_PAUSE, PARTITIONS, RunOptions, World
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.log.delay_port import ENQUEUE, Delayed
+from oncekeeper.log.delay_port import Delayed
 from oncekeeper.log.port import Fetched
-from oncekeeper.message.envelope import ENQUEUED
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger.state import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -239,10 +238,10 @@ class SimulatedCluster:
         return task_id in expected.cut_short or (bool(life.fences) and expected.latest_ms(task_id) > until_ms)
 
     def _hasten_search(self) -> None:
-        """Starts the leader's search for rows of ended tasks, if a row was written after its task had gone to its
-        queue. The leader would otherwise search only long after the run. The run ends only when the search has
+        """Starts the leader's search for rows of ended tasks, if a row was written after its task was moved or
+        cancelled. The leader would otherwise search only long after the run. The run ends only when the search has
         deleted that row."""
-        rows = {row for row in self._kept() if self._was_stored_after_its_turn(row)} - self._searched_for
+        rows = {row for row in self._kept() if self._was_stored_late(row)} - self._searched_for
         if not rows:
             return
         for process in self.processes.values():
@@ -251,20 +250,10 @@ class SimulatedCluster:
                 self.judge.reached.add("the leader searches for a row")
                 self.scheduler.after(0.0, process.loop, process.loop.enter, _search, node)
 
-    def _was_stored_after_its_turn(self, row: Delayed) -> bool:
-        """Whether the row still has the due time of its message, although a reschedule to an earlier time has
-        already sent its tasks to their queue."""
-        return row.then == ENQUEUE and all(
-            isinstance(item, Fetched)
-            and item.batch.due_ms == row.due_ms
-            and all(
-                any(
-                    copy.batch.then == ENQUEUED and copy.batch.due_ms < row.due_ms
-                    for copy in self.log.find(task_id)
-                )
-                for task_id in item.batch.ids
-            )
-            for _, item in self.log.delays.fetch([row])
+    def _was_stored_late(self, row: Delayed) -> bool:
+        found = (item for _, item in self.log.delays.fetch([row]) if isinstance(item, Fetched))
+        return any(
+            self.judge.expected_starts.was_stored_late(each) for item in found for each in item.batch.ids
         )
 
     def _stuck(self, open_ids: list[TaskId]) -> None:

@@ -18,7 +18,7 @@ from oncekeeper.chaos.simulation.run_record import error_text
 from oncekeeper.chaos.simulation.world import EPOCH_MS, World
 from oncekeeper.node.agent.agent import Agent, AgentSettings, NotWelcome
 from oncekeeper.node.links import LinkBroken
-from oncekeeper.node.pools.events import PoolSettings
+from oncekeeper.node.pools.events import PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 
@@ -65,7 +65,9 @@ class AgentProcess:
         try:
             await self.agent.run()
         except Exception as error:  # noqa: BLE001  # the process ends with a traceback
-            is_expected = isinstance(error, NotWelcome) and world.upgrades
+            # No worker starts whose first process is killed, and a node does not either.
+            is_expected = isinstance(error, WorkerStartError) and "SIGKILL" in str(error)
+            is_expected |= isinstance(error, NotWelcome) and bool(world.upgrades)
             if not (is_expected or self.loop.dead):  # the tasks of a dead loop are closed after the run
                 world.judge.violated(13, f"{self.name} stops: {error_text(error)}")
         self.die()

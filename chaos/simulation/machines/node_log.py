@@ -118,7 +118,13 @@ class _DelayWriter:
         return getattr(self._store, name)
 
     def defer(self, tasks: Any) -> None:
-        self._writer.write("defer", self._store.defer, tasks)
+        def store() -> None:
+            self._store.defer(tasks)
+            for each in tasks:
+                starts.stored(self._writer.process.name, each.batch.ids, each.due_ms)
+
+        starts = self._writer.world.judge.expected_starts
+        self._writer.write("defer", store)
         if any(waits_for_value(each.due_ms) for each in tasks):
             self._writer.world.happened("line stored", self._writer.process)
 
