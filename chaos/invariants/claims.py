@@ -12,6 +12,7 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.raft.ledger.commands import Outcome, Verdict
 
 MS = 1_000_000
+WAKING_NS = 500 * MS
 
 
 def claims_and_settles_are_linear(history: History) -> list[str]:
@@ -66,12 +67,22 @@ def starts_follow_their_claims(history: History) -> list[str]:
         if claim.lease:
             continue  # a remote worker's tasks may start after the session of their node has ended
         until = [until for t_ns, until in ends.get((claim.process, claim.session), ()) if t_ns <= start.t_ns]
-        if until and start.t_ns > max(until):
+        if until and _may_have_begun_ns(start.t_ns, history.faults) > max(until):
             wrong.append(
                 f"{id_text(start.id)}: started {(start.t_ns - max(until)) / MS:.1f} ms after the lease of "
                 f"session {claim.session} had ended"
             )
     return wrong
+
+
+def _may_have_begun_ns(noted_ns: int, faults: list[h.Fault]) -> int:
+    """Returns when a worker may have looked at its lease, if the handler has noted its start at this time. The
+    machine can fall asleep between the two. The claim's grace makes that safe."""
+    sleeps = [fault.t_ns for fault in faults if fault.name == h.ASLEEP]
+    for asleep_ns, awake_ns in zip(sleeps[::2], sleeps[1::2], strict=False):
+        if asleep_ns < noted_ns < awake_ns + WAKING_NS:
+            return asleep_ns
+    return noted_ns
 
 
 def _lease_ends(history: History) -> dict[tuple[str, int], list[tuple[int, int]]]:

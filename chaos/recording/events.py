@@ -298,6 +298,10 @@ class Kept(HistoryEvent, frozen=True):
     retries_ms_max: int
 
 
+ASLEEP = "the machine sleeps"
+"""The name of the fault that suspends worker processes, too."""
+
+
 class Fault(HistoryEvent, frozen=True):
     """A fault. ``kind`` is FAULT when it struck, and HEAL after its healer has run. ``where``: nodes or links."""
 

@@ -70,7 +70,7 @@ def asleep(nodes: Nodes) -> Fault:
         pids.extend(each for node in nodes.names for each in _family(nodes.pid(node)))
         send(signal.SIGSTOP)
 
-    return Fault("the machine sleeps", nodes.names, strike, lambda: send(signal.SIGCONT))
+    return Fault(h.ASLEEP, nodes.names, strike, lambda: send(signal.SIGCONT))
 
 
 def _away(nodes: Nodes, *names: str) -> Fault:

@@ -20,9 +20,18 @@ app = App("chaos")
 sink = Sink(home / "effects")
 
 
-def act() -> None:
+def begin() -> None:
     task = current_task()
     sink.append(START, task.id_text, task.fence)
+
+
+def act() -> None:
+    begin()
+    take_effect()
+
+
+def take_effect() -> None:
+    task = current_task()
     befall(home, task.id_text, BEFORE)
     sink.append(EFFECT, task.id_text, task.fence)
     befall(home, task.id_text, AFTER)
@@ -46,8 +55,9 @@ def reckon(n: int = 0) -> int:
 
 @app.task(on_doubt="check", ttr=60, retries=3, retry_delay=0.05)
 async def drift(n: int = 0) -> None:
+    begin()
     await asyncio.sleep(0)
-    act()
+    take_effect()
 
 
 class StaleFence(Exception):
@@ -57,8 +67,8 @@ class StaleFence(Exception):
 @app.task(on_doubt="check", ttr=60, retries=3, retry_delay=0.05)
 def fenced(n: int = 0, ms: int = 0) -> None:
     """Takes some time, and then takes effect only if the sink accepts its fence."""
+    begin()
     task = current_task()
-    sink.append(START, task.id_text, task.fence)
     time.sleep(ms / 1000)
     if not sink.append_fenced(task.id_text, task.fence):
         raise StaleFence(f"fence {task.fence} was closed")
@@ -103,8 +113,8 @@ def hasty_reckon(n: int = 0) -> None:
 
 def last() -> None:
     """Makes a file, and takes effect when the scenario has deleted it."""
+    begin()
     task = current_task()
-    sink.append(START, task.id_text, task.fence)
     (mark := home / f"lasts-{task.id_text}").touch()
     while task.attempt == 1 and mark.exists():
         time.sleep(0.1)

@@ -93,6 +93,19 @@ def test_a_right_history_is_found_right() -> None:
     assert wrong(good()) == {}
 
 
+@pytest.mark.parametrize(
+    ("asleep_ns", "awake_ns", "is_right"),
+    [(4 * S - 1, 5 * S, True), (4 * S + 1, 5 * S, False), (3 * S, 4 * S, False)],
+)
+def test_a_start_may_be_noted_after_the_lease_only_if_the_machine_fell_asleep_within_it(
+    asleep_ns: int, awake_ns: int, is_right: bool
+) -> None:
+    history = good()
+    started_after_the_lease(history)
+    history.faults = [h.Fault(asleep_ns, "FAULT", h.ASLEEP), h.Fault(awake_ns, "HEAL", h.ASLEEP)]
+    assert (wrong(history) == {}) is is_right
+
+
 def test_an_empty_history_is_found_right() -> None:
     assert wrong(History()) == {}
 
