@@ -112,7 +112,7 @@ PLANTS: dict[str, tuple[PutIn, Callable[[int, PutIn], GenerationOutcome], str]] 
         "took effect twice",
     ),
     "a front ends before the last task of a claim": (
-        edit(reach, "_spans", "piece.offset + piece.count", "piece.offset + piece.count - 1"),
+        edit(reach, "_spans", "piece.end", "piece.end - 1"),
         run_survivor,
         "took effect twice",
     ),
