@@ -149,7 +149,7 @@ RUNS = {
     "firing is cut short": (RunOptions(fault="firing is cut short"), 3, {"firing: all", "firing: latest"}),
     "schedules fire faster than their tasks end": (
         RunOptions(overlaps=True),
-        (6, 8),
+        2,
         {f"firing skipped behind a task that is {state}" for state in ("new", "claimed")},
     ),
     "schedules skip overlaps of tasks that have rules for their values": (
@@ -163,7 +163,8 @@ RUNS = {
         {"reschedule moved", "reschedule refused"},
     ),
 }
-"""Runs that `make simulate` rarely or never makes, how many of each or which seeds, and what they must reach."""
+"""Runs that `make simulate` rarely or never makes, how many of each at least, and what they must reach. A change of
+the code shifts the course of a seed, so more seeds follow until that is reached."""
 
 
 @pytest.mark.nightly
@@ -171,7 +172,9 @@ RUNS = {
 def test_nothing_is_lost_or_done_twice_though(kind: str):
     options, seeds, wanted = RUNS[kind]
     reached: set[str] = set()
-    for seed in range(seeds) if isinstance(seeds, int) else seeds:
+    for seed in range(SEARCHED):
+        if seed >= seeds and wanted <= reached:
+            break
         report = run_seed(seed, options)
         assert not report.failed, told(seed, options)
         reached |= report.reached

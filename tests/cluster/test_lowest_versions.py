@@ -29,7 +29,7 @@ MAIN_PATHS = {
     "console": "contract/test_console.py contract/test_console_sign_in.py",
     "java": "contract/test_workers_java.py",
     "celery": "unit/oncekeeper/test_celery_beat.py unit/oncekeeper/test_celery_transport.py cluster/test_celery.py",
-    "django": "cluster/test_django_tasks.py cluster/test_celery_django.py",
+    "django": "contract/test_django.py cluster/test_django_tasks.py",
     # Each of these has real nodes with tasks in every state, and a remote worker.
     "embedded log": "cluster/test_old_data.py",
     "postgresql": "cluster/test_postgres_old_data.py",
@@ -97,5 +97,7 @@ def test_a_main_path_passes_its_tests(user: Installation, path: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     wanted = " and ".join(f"not ({each})" for each in OF_THE_LIBRARY)
     command = [user.python, "-m", "pytest", "-q", "--tb=short", "-k", wanted, *files]
+    if path == "django":
+        command += ["-m", ""]  # all its tests on real nodes are nightly ones
     ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr

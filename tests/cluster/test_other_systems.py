@@ -125,6 +125,7 @@ class Mac(Machine):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(MACOS, folder)
+        self.environment |= {"ONCEKEEPER_GRACE_MS": "3000", "ONCEKEEPER_GRACE_MS_MAX": "3000"}
         self.started: list[psutil.Process] = []
         with (folder / "out").open("wb") as out:
             self.dev = subprocess.Popen(
@@ -230,7 +231,7 @@ def test_on_macos_a_killed_dev_leaves_no_process(mac: Mac) -> None:
 
 
 @pytest.mark.nightly
-def test_on_macos_the_work_of_a_paused_node_ends_with_its_lease(mac: Mac) -> None:
+def test_on_macos_the_work_of_a_paused_node_ends_with_its_grace(mac: Mac) -> None:
     _, node, *_ = mac.begin_to_pay("cy").parents()
     node.suspend()
     try:
@@ -286,10 +287,10 @@ def test_each_command_is_there_or_says_in_one_sentence_that_it_needs_linux(tmp_p
     each_command = """
 from oncekeeper.cli.program import COMMANDS, run
 assert run(["--help"]) == 0
-print("refused:", *(name for name in COMMANDS if run([name, "--help"])))
+print("refused:", *(name for name in sorted(COMMANDS) if run([name, "--help"])))
 """
-    refused = "cluster dev logs console node backup config certs" if system == WINDOWS else ""
-    assert machine.python(each_command).splitlines()[-1] == f"refused: {refused}".strip()
+    refused = "backup certs cluster config console dev logs node worker" if system == WINDOWS else "worker"
+    assert machine.python(each_command).splitlines()[-1] == f"refused: {refused}"
     instead = "WSL" if system == WINDOWS else "`oncekeeper dev`"
     sentence = f"error: a node needs Linux: on this system, use {instead} or a container\n"
     for words in (
