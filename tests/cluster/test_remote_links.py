@@ -103,7 +103,8 @@ def test_submits_and_results_pass_a_limit_for_bodies(nodes, proxy, tmp_path):
 
 def test_a_worker_whose_output_nobody_reads_works_on_and_drains_after_sighup(nodes, workers, tmp_path):
     os.mkfifo(unread := tmp_path / "unread")
-    workers.start("w", "--cpu-workers", "0", prefix=["sh", "-c", f'exec "$@" 2<>{unread}', "-"])
+    prefix = ["env", "--default-signal=HUP"]  # the tests may run under nohup
+    workers.start("w", "--cpu-workers", "0", prefix=[*prefix, "sh", "-c", f'exec "$@" 2<>{unread}', "-"])
     talking = submit(nodes, "talk", name="talker")
     eventually("the pipe is full", (tmp_path / "talked").exists)
     submit(nodes, "echo", name="next").result(WAIT_S)
