@@ -29,6 +29,7 @@ Rules that hold:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import assert_never
 
@@ -45,6 +46,7 @@ from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerRead
 from oncekeeper.node.coordinator.reading import Reading
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.value_line import ValueLine
 
 
 class Coordinator:
@@ -270,6 +272,15 @@ class Coordinator:
 
     def in_hand(self) -> Iterator[TaskSlice]:
         """Yields all slices that this node has in memory."""
+        yield from self._state.lines.pieces()
+        yield from self.outside_of_lines()
+
+    def value_lines(self) -> list[ValueLine]:
+        """Returns the lines in memory. They may be too many to go through in one turn of the event loop."""
+        return self._state.lines.all()
+
+    def outside_of_lines(self) -> Iterator[TaskSlice]:
+        """Yields the slices in memory that stand in no line of a value."""
         yield from (piece for piece, _ in self._state.partitions.waiting())
         yield from self.lanes.waiting()
         yield from self._state.suspects.pieces()
@@ -280,7 +291,6 @@ class Coordinator:
         yield from self._state.parking.pieces()
         yield from self._state.forwarding.pieces()
         yield from self._state.dependents.pieces()
-        yield from self._state.lines.pieces()
         yield from self._state.copies.pieces()
         yield from self._intake.unconfirmed()
         yield from self._state.orphans
@@ -292,7 +302,6 @@ class Coordinator:
             *self.lanes.waiting(),
             *self._state.forwarding.pieces(),
             *self._state.dependents.pieces(),
-            *self._state.lines.pieces(),
             *(
                 piece
                 for each in self._claimer.tickets.values()
@@ -301,11 +310,12 @@ class Coordinator:
             ),
             *self._state.copies.pieces(),
         )
-        doubted = self._state.suspects.pieces()
+        doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
         if self._state.delays is None:
-            return self._state.partitions.views(ready, (), doubted, {}, {})
+            return self._state.partitions.views(ready, (), doubted, {}, in_lines)
         kept, in_hand = self._state.delays.on_their_way(), self._state.delays.in_hand()
-        views = self._state.partitions.views(ready, kept, doubted, in_hand, self._state.delays.left.tasks)
+        further = in_lines + Counter(self._state.delays.left.tasks)
+        views = self._state.partitions.views(ready, kept, doubted, in_hand, further)
         untimed = self._state.delays.in_hand_untimed()
         return [
             msgspec.structs.replace(view, in_hand_untimed=untimed.get(view.partition, 0)) for view in views

@@ -357,13 +357,13 @@ class Partitions:
         kept: Iterable[TaskSlice],
         doubted: Iterable[TaskSlice],
         in_hand: Mapping[int, int],
-        left_rows: Mapping[int, int],
+        further_ready: Mapping[int, int],
     ) -> list[PartitionView]:
         """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or suspects are running.
 
         ``kept``: on their way to the store of delayed tasks. ``in_hand``: tasks that came from there; they are
-        counted as ready, delayed and so on like all others, but stand below the position. ``left_rows``: those of
-        them that wait in the store for room in their line.
+        counted as ready, delayed and so on like all others, but stand below the position. ``further_ready``: how
+        many tasks wait in the lines of their values, or in the store for room in memory.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
@@ -372,7 +372,7 @@ class Partitions:
         for number, partition in sorted(self._owned.items()):
             left = partition.left.tasks
             unsettled = partition.in_memory() + left + in_hand.get(number, 0)
-            ready_here = waiting.get(number, 0) + left + left_rows.get(number, 0)
+            ready_here = waiting.get(number, 0) + left + further_ready.get(number, 0)
             counted = ready_here + delayed.get(number, 0) + suspects.get(number, 0)
             views.append(
                 PartitionView(

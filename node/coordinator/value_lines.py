@@ -16,9 +16,10 @@ use soon, so the ledger's memory does not grow with the backlog either.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import groupby
+from itertools import chain, filterfalse, groupby, islice
+from operator import attrgetter
 
 import msgspec
 from attrs import define, field
@@ -39,6 +40,7 @@ from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
 
 READY_IDLE = 120
 """A line that is not blocked stays in memory this many times as long as a blocked one."""
+LEAVING_MAX = 1_024  # idle lines in one turn of the event loop
 
 Turns = tuple[int, str, bool]
 """Names the lines that take turns: a partition, a handler, and whether their tasks add to the places."""
@@ -436,31 +438,37 @@ class ValueLines:
 
     def _leave_idle(self) -> None:
         """Stores lines that make no progress, because their tasks hold back the position of the partition."""
+        leaving = 0
+        for line in islice(self._idle(), LEAVING_MAX):
+            self._leave(self.owned[line.partition], line)
+            leaving += 1
         idle_ms = self._settings.idle_ms
-        self._idle_look_ms = self.now_ms + idle_ms
+        self._idle_look_ms = self.now_ms + (idle_ms if leaving < LEAVING_MAX else idle_ms // 20)
+
+    def _idle(self) -> Iterator[ValueLine]:
+        """Yields lines that must leave the memory now."""
+        idle_ms = self._settings.idle_ms
         for turns, lines in list(self.ready.items()):
             # Large tasks that have a place come back from the store only if their handler has room for them.
             is_heavy = bool(lines) and any(self._lacks_bytes(each.piece) for each in lines[0].entries[:1])
             while lines and lines[0].active_ms < self.now_ms - (1 if is_heavy else READY_IDLE) * idle_ms:
                 line = lines.popleft()
                 line.is_ready, line.needs_sweep = False, True
-                self._leave(self.owned[line.partition], line)
+                yield line
             if not lines:
                 del self.ready[turns]
         for owned in self.owned.values():
             if self._bodies.free <= 0:  # nothing is loaded now, and these lines may be what takes the room
                 for line in [line for line in owned.wanted.values() if line.entries]:
                     line.needs_sweep = True
-                    self._leave(owned, line)
-            for line in [line for line in owned.lines.values() if line.active_ms < self.now_ms - idle_ms]:
-                if (
-                    not (line.is_ready or line.is_asking or line.number in owned.wanted)
-                    and line.head is not None
-                ):
+                    yield line
+            for line in [*filterfalse(attrgetter("is_ready"), owned.lines.values())]:
+                is_idle = line.active_ms < self.now_ms - idle_ms
+                if is_idle and not (line.is_asking or line.number in owned.wanted) and line.head is not None:
                     if self.free(line.head):
                         self.wake(line)
                     else:
-                        self._leave(owned, line)
+                        yield line
 
     # --- the store --------------------------------------------------------------------------------------------
 
@@ -493,6 +501,12 @@ class ValueLines:
 
     # --- what people see --------------------------------------------------------------------------------------
 
+    def all(self) -> list[ValueLine]:
+        return [*chain.from_iterable(owned.lines.values() for owned in self.owned.values())]
+
     def pieces(self) -> list[TaskSlice]:
-        lines = (line for owned in self.owned.values() for line in owned.lines.values())
-        return [entry.piece for line in lines for entry in line.entries]
+        return [entry.piece for line in self.all() for entry in line.entries]
+
+    def tasks_by_partition(self) -> Counter[int]:
+        tasks_of = attrgetter("tasks")
+        return Counter({at: sum(map(tasks_of, owned.lines.values())) for at, owned in self.owned.items()})

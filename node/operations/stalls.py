@@ -61,6 +61,7 @@ OUTBOX_S = 5.0
 DUE_ROWS = 100
 IN_LINE_MAX = 200
 """Of the slices of one handler that wait for their values, a look checks this many."""
+LINES_AT_ONCE = 256  # then the event loop does other work
 BYTES_MAX = 1 << 20
 CROWDED = CoordinatorSettings(node="").ready_max // 4
 """With this many tasks in memory, a node may read no more until they have run."""
@@ -139,8 +140,9 @@ class StallWatch:
         else:
             groups += (_Group(key, None, stall) for key, stall in self._blocked.stalls.items())
             groups += (_Group(stall.cause, stall.task, stall) for stall in held)
+            in_lines = await self._in_lines(firsts)
             if self._coordinator.session:
-                groups += self._of_tasks(firsts, now_ms)
+                groups += self._of_tasks(firsts, in_lines, now_ms)
         self.stalls = tuple(self._stuck(groups, now_ms))
 
     def stall_of(self, task_id: TaskId) -> Stall | None:
@@ -167,8 +169,28 @@ class StallWatch:
 
     # --- tasks in memory --------------------------------------------------------------------------------------
 
-    def _of_tasks(self, firsts: Sequence[TaskSlice], now_ms: int) -> Iterator[_Group]:
-        pieces = list(self._coordinator.in_hand())
+    async def _in_lines(self, firsts: Sequence[TaskSlice]) -> list[TaskSlice]:
+        """Returns some slices of each handler that wait in lines, and one within each of ``firsts``."""
+        lines, found, counts = self._coordinator.value_lines(), [], Counter[_Line]()
+        by_partition: dict[int, list[TaskSlice]] = {}
+        for first in firsts:
+            by_partition.setdefault(first.partition, []).append(first)
+        for at, line in enumerate(lines, 1):
+            near = by_partition.get(line.partition, [])
+            for entry in line.entries:
+                piece = entry.piece
+                counts[name := (piece.batch.queue, piece.batch.handler)] += 1
+                if counts[name] <= IN_LINE_MAX or (near and _overlaps(piece, near)):
+                    found.append(piece)
+                    near[:] = [first for first in near if not _overlaps(first, (piece,))]
+            if not at % LINES_AT_ONCE:
+                await asyncio.sleep(0)
+        return [piece for piece in found if piece.state is SliceState.IN_LINE]
+
+    def _of_tasks(
+        self, firsts: Sequence[TaskSlice], in_lines: Sequence[TaskSlice], now_ms: int
+    ) -> Iterator[_Group]:
+        pieces = list(dict.fromkeys((*self._coordinator.outside_of_lines(), *in_lines)))
         alike: dict[tuple[str, str, SliceState], list[TaskSlice]] = {}
         for piece in pieces:
             alike.setdefault(_name_of(piece), []).append(piece)
@@ -285,8 +307,7 @@ class StallWatch:
             line = first.batch.queue, first.batch.handler
             if line in lines or self._is_stopped(line[0]) or limit_in_the_way(ledger, *line):
                 continue
-            near = by_partition.get(first.partition, ())
-            if not any(each.offset < first.end and first.offset < each.end for each in near):
+            if not _overlaps(first, by_partition.get(first.partition, ())):
                 yield self._group((first.partition, first.offset), [first], SliceState.READY)
 
 
@@ -304,6 +325,10 @@ def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
         piece.batch.handler,
         SliceState.READY if piece.state is SliceState.CLAIMING else piece.state,
     )
+
+
+def _overlaps(piece: TaskSlice, of_its_partition: Iterable[TaskSlice]) -> bool:
+    return any(each.offset < piece.end and piece.offset < each.end for each in of_its_partition)
 
 
 def _frozen_name(process: Frozen) -> Hashable:

@@ -17,22 +17,24 @@ from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
+from oncekeeper.node.coordinator import value_lines
 from oncekeeper.node.coordinator.delays import RELOAD_MS
 from oncekeeper.node.coordinator.limit_gate import LimitGate
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.value_lines import ValueLines
-from oncekeeper.node.operations import blocked
+from oncekeeper.node.operations import blocked, stalls
 from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
 from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
-from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue, Revive
+from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows
 from oncekeeper.submits.owned_records import mark_of
 from tests.support.coordinated import RescheduleCaller, World, handler
+from tests.support.counted_lines import lines_of
 
 STALL_MS = 3_000
 NEVER_SUBMITTED = Ids((), (b"k" * 16,))
@@ -110,6 +112,45 @@ def test_a_line_behind_a_running_task_of_its_value_is_not_stuck_but_one_with_a_f
     monkeypatch.setattr(ValueLines, "_goes_on", lambda *_: True)  # no line gets its turn
     one.world.submit("pay", 3)
     assert one.after(STALL_MS + 1000) == [("step", 3)]
+
+
+def with_lines(count: int) -> Watched:
+    one = Watched(per="n ordered=n", version=VALUES_SINCE)
+    for first in range(0, count, 100):
+        (answer,) = one.world.propose((AllocateIds(100),))
+        ids, bodies = Ids(((answer.start, 100),)), tuple(b'{"n":%d}' % (first + at) for at in range(100))
+        one.world.log.append_to([(0, TaskBatch(handler="pay", ids=ids, bodies=bodies))])
+    assert one.after(2_000) == []
+    assert len(one.node.coordinator.value_lines()) > count // 2
+    return one
+
+
+def longest_turn(one: Watched) -> int:
+    """Returns how many lines of code a look runs at most before the event loop may do other work."""
+    look, turns = one.watch.look(one.world.now_ms, one.world.wall_ms), []
+    while look.cr_frame is not None:
+        turns.append(lines_of(next, look.__await__(), None))
+    return max(turns)
+
+
+def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    few, many = with_lines(1_500), with_lines(4_500)  # four times as many lines, since 512 tasks have a place
+    assert longest_turn(many) < 1.5 * longest_turn(few)
+    monkeypatch.setattr(stalls, "LINES_AT_ONCE", 1 << 30)
+    assert longest_turn(many) > 1.5 * longest_turn(few)
+
+
+def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(value_lines, "LEAVING_MAX", 100)
+    one = with_lines(1_500)
+    lines = one.node.coordinator.value_lines()
+    for line in lines:
+        line.active_ms -= 10**7
+    left = [0]
+    for _ in range(40):
+        one.world.pass_time(500)
+        left.append(sum(line.is_leaving or not line.entries for line in lines))
+    assert (max(after - before for before, after in itertools.pairwise(left)), left[-1]) == (100, len(lines))
 
 
 def test_tasks_that_wait_for_a_time_a_pause_or_a_known_task_are_not_stuck(one: Watched) -> None:
