@@ -342,6 +342,8 @@ class Node:
         error = context.get("exception")
         if isinstance(error, Exception) and "handle" in context and "transport" not in context:
             self._fatal(error)
+        elif isinstance(error, RuntimeError) and "the handler is closed" in str(error):
+            _log.debug("a connection has ended: %s", error)  # uvloop's TLS answers a peer that has given up
         else:
             loop.default_exception_handler(context)
 
