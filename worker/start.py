@@ -15,7 +15,7 @@ def load(name, path):
 NICENESS = 5
 """A worker gives way to its node, whose heartbeats must be in time, and to its reaper. It gets a third of the
 weight of other processes. With much less, other programs on a busy machine would starve the tasks."""
-START = f"""import os
+START = f"""import gc, os
 {LOAD}
 package, worker, program, journal, *numbers = sys.argv[1:]
 load("oncekeeper", package)
@@ -26,6 +26,9 @@ if program:
     import signal
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and other programs would, too
     os.execv(program, [program, worker])
+gc.disable()  # it would only scan our modules again and again
 from oncekeeper.worker.main import main
+gc.freeze()
+gc.enable()
 main(worker)
 """
