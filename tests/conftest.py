@@ -22,6 +22,7 @@ from hypothesis import HealthCheck, settings
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
 from oncekeeper.node.coordinator.slices import TaskSlice
+from tests.support.searches import IS_WHOLE
 
 TaskSlice.checks_moves = True
 
@@ -35,7 +36,7 @@ settings.register_profile(
     "any machine",
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    derandomize="ONCE_TEST_NEW_EXAMPLES" not in os.environ,
+    derandomize=not IS_WHOLE,
 )
 settings.load_profile("any machine")
 

@@ -23,9 +23,7 @@ from oncekeeper.dedup.ids import id_text
 ROOT = Path(__file__).resolve().parents[2]
 CRASHES = [each for each in scenarios_in(crashes) if each.smoke]
 OTHERS = [each for each in chosen("smoke") if each not in CRASHES]
-EACH_KIND = [
-    chosen(name)[0] for name in ("leader-isolated", "leader-killed", "killed-around-effect", "all-killed")
-]
+EACH_KIND = [chosen(name)[0] for name in ("leader-isolated", "killed-around-effect")]
 RUNS = [
     in_a_row("one-of-each-kind", EACH_KIND),
     *chosen("short-pauses"),

@@ -188,17 +188,22 @@ def test_a_run_without_faults_ends_soon_after_its_last_task():
     assert report.faults == []
 
 
-def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed():
-    seeds = [3, 41]  # the second one has remote workers
-    reports = [run_seed(seed) for seed in seeds] + [run_seed(1, RunOptions(members=True))]
-    assert [report.violations for report in reports] == [[], [], []]  # a violation ends a run early
-    here = [report.digest for report in reports]
+@pytest.mark.parametrize(
+    ("seed", "options"),
+    [
+        (41, {"workers": 2}),
+        pytest.param(3, {}, marks=pytest.mark.nightly),
+        pytest.param(1, {"members": True}, marks=pytest.mark.nightly),
+    ],
+)
+def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_seed(seed, options):
+    here = run_seed(seed, RunOptions(**options))
+    assert here.violations == []  # a violation ends a run early
     script = (
         "from oncekeeper.chaos.simulation.simulated_cluster import run_seed\n"
         "from oncekeeper.chaos.simulation.world import RunOptions\n"
         "run_seed(77)\n"  # what ran before must not matter
-        f"found = [run_seed(seed).digest for seed in {seeds}] + [run_seed(1, RunOptions(members=True)).digest]\n"
-        "print(','.join(found))"
+        f"print(run_seed({seed}, RunOptions(**{options})).digest)"
     )
     for hash_seed in ("1", "4242"):
         there = subprocess.run(
@@ -209,7 +214,7 @@ def test_the_same_seed_is_the_same_run_in_another_process_under_another_hash_see
             text=True,
             check=True,
         )
-        assert there.stdout.strip().split(",") == here
+        assert there.stdout.strip() == here.digest
 
 
 HARMLESS = {

@@ -30,7 +30,6 @@ from tests.support.real_submit import heard_of
 from tests.support.shared_writer_suite import Programs
 
 HANDLERS = ("once", "reckon", "drift")
-OUTAGES = [(Loss.ALL, 0), (Loss.RANDOM, 1)]
 
 
 def run_until_the_lights_go_out(
@@ -98,15 +97,15 @@ def judge_what_is_left(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("loss", [Loss.ALL, pytest.param(Loss.RANDOM, marks=pytest.mark.nightly)])
 def test_power_lost_on_all_nodes_under_load_loses_no_acknowledged_task_and_repeats_none(
-    tmp_path: Path,
+    tmp_path: Path, loss: Loss
 ) -> None:
     with RealCluster(tmp_path) as cluster:
         (tmp_path / "recordings").mkdir()
         recording = run_until_the_lights_go_out(cluster, tmp_path / "recordings", effects=1200)
         cluster.cluster.dir.rename(tmp_path / "as-it-was")
-        for loss, seed in OUTAGES:
-            judge_what_is_left(cluster, recording, loss, seed)
+        judge_what_is_left(cluster, recording, loss, seed=1)
 
 
 @pytest.mark.nightly

@@ -99,8 +99,13 @@ async def test_prometheus_finds_all_nodes(node: FakeNode, call: Caller) -> None:
     assert found[0]["labels"]["cluster"] == "shop"
 
 
-def test_every_alert_fires_in_its_test_and_names_what_to_do(promtool: str) -> None:
+@pytest.mark.nightly
+def test_every_alert_fires_in_its_test(promtool: str) -> None:
     check(promtool, "test", "rules", RULE_TESTS)
+
+
+def test_every_alert_is_understood_has_a_test_and_names_what_to_do(promtool: str) -> None:
+    check(promtool, "check", "rules", RULES)
     alerts = set(re.findall(r"alert: (\w+)", RULES.read_text()))
     assert set(re.findall(r"alertname: (\w+)\n *exp_alerts:\n", RULE_TESTS.read_text())) == alerts
     for page, anchor in re.findall(r"runbook: (\S+)#(\S+)", RULES.read_text()):

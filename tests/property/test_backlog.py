@@ -18,6 +18,7 @@ from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 READY_MAX = 64
 DAY_MS = 86_400_000
@@ -189,7 +190,7 @@ def test_after_a_day_the_position_passes_waiting_tasks_so_that_cancelled_ones_ar
     assert sorted(world.effects.values()) == [1] * 160
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 1 + tries(3)))
 def test_tasks_that_were_left_run_once_whatever_dies_meanwhile(seed: int) -> None:
     world = cluster(2, seed, concurrency=2)
     for way in WAYS:
@@ -226,7 +227,7 @@ def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory
     assert set(world.effects.values()) == {1}
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 1 + tries(3)))
 def test_a_backlog_of_many_priorities_runs_once_whatever_dies_meanwhile(seed: int) -> None:
     world = cluster(2, seed, concurrency=2)
     for number in range(120):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report
 from tests.support.coordinated import FakeNode, World, handler, settle_all
+from tests.support.searches import tries
 
 BOTH = handler("app.both")
 OLD = {"app.both": BOTH, "app.old": handler("app.old")}
@@ -40,7 +41,7 @@ class ChangingWorld(World):
         return ChangingNode(self, name, incarnation)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(tries(40)))
 def test_tasks_outlive_changes_of_the_application(seed: int) -> None:
     world = ChangingWorld(seed, dict(OLD), slots={"cpu": 2, "io": 2})
     nodes = [world.start(name) for name in ("n1", "n2")]

@@ -6,6 +6,7 @@ import pytest
 
 from oncekeeper.node.coordinator.left_tasks import LeftTasks
 from tests.support.coordinated import World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 READY_MAX = 24
 
@@ -34,7 +35,7 @@ def test_tasks_behind_a_flood_are_read_at_once_and_the_flood_later() -> None:
     assert len(world.effects) == 247
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_left_tasks_run_once_whatever_dies_meanwhile(seed: int) -> None:
     world = flooded(seed)
     for name in ("n1", "n2"):

@@ -18,6 +18,7 @@ from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.key_generation import GenerationView, KeyGeneration
 from oncekeeper.dedup.ranges import CONTAINER_IDS, Container
+from tests.support.searches import tries
 
 RETENTION_MS = 1_000
 
@@ -187,7 +188,7 @@ def test_a_filter_that_errs_always_loses_no_task() -> None:
     check_all(range(30), error_rate=0.999)
 
 
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", range(tries(50)))
 def test_equal_range_ids_are_equal_bytes_in_whatever_order_they_came(seed: int) -> None:
     draw = random.Random(seed)
     runs = [run for _ in range(3) for run in drawn_runs(draw)]

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from oncekeeper.log import delay_table as delay_rows
 from oncekeeper.log.delay_port import Delayed, LogPosition
 from oncekeeper.log.delay_table import SHIFT, SPAN_SHIFT, Row
+from tests.support.searches import tries
 
 SPAN_MS = 1 << SPAN_SHIFT
 PARTITIONS, OFFSETS = 2, 40
@@ -78,7 +79,7 @@ def pieces(waiting: dict[tuple[int, int], int], partition: int) -> list[tuple[in
     return sorted((due_ms, offset) for (of, offset), due_ms in waiting.items() if of == partition)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=tries(300), deadline=None)
 @given(steps, st.integers(1, 7))
 def test_what_is_due_is_found_in_order_wherever_it_lies(todo: list[Any], limit: int) -> None:
     waiting: dict[tuple[int, int], int] = {}

@@ -19,6 +19,7 @@ from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator import due_queue as dues
 from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings, EnqueueDue, FetchDue, LoadDue
+from tests.support.searches import tries
 
 START_MS = 1_800_000_000_000
 SETTINGS = DueSettings(horizon_ms=100, rows_max=6, fetch_max=8)
@@ -193,7 +194,7 @@ def play_all(seeds: range) -> None:
         play(seed)
 
 
-@pytest.mark.parametrize("first", range(0, 120, 20))
+@pytest.mark.parametrize("first", range(0, tries(120), 20))
 def test_what_is_delayed_fires_once_and_never_early(first: int) -> None:
     play_all(range(first, first + 20))
 

@@ -15,6 +15,7 @@ from oncekeeper.dedup.claims import Cancelled, Closed, Dead
 from oncekeeper.dedup.failed import FailedMap, Failure
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, ids_of
 from oncekeeper.dedup.runmap import RunMap, batches
+from tests.support.searches import tries
 
 # The last text is also a key, so a page may hold the bytes of a key that is not there.
 STATES = (
@@ -36,7 +37,7 @@ def stored(failed: FailedMap) -> bytes:
     return b"".join(failed.view().pieces())
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_it_agrees_with_a_run_map_and_with_a_twin_that_is_restored(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

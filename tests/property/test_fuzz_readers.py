@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 
 from tests.support.fuzz_targets import TARGETS
 from tests.support.raft_bomb import BOMB, went_off
+from tests.support.searches import tries
 
-EXAMPLES = int(os.environ.get("ONCEKEEPER_TEST_FUZZ_EXAMPLES", "60"))
+EXAMPLES = int(os.environ.get("ONCEKEEPER_TEST_FUZZ_EXAMPLES", tries(80)))
 # Beyond what a reader holds anyway. A length that is believed before it is compared is far above it at once.
 MEMORY_BYTES_MAX = 24 * 1024 * 1024
 FORBIDDEN = ("exec", "compile", "import", "os.system", "os.exec", "os.posix_spawn", "subprocess.Popen",

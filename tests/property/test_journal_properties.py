@@ -19,6 +19,7 @@ from oncekeeper.raft.storage.journal import (
     JournalRefused,
     RaftJournal,
 )
+from tests.support.searches import tries
 
 DIRECTORY = "/node/raft"
 SEGMENT_BYTES = 700  # small, so that a few operations make and drop segments
@@ -138,7 +139,7 @@ def crash_and_reopen(seed: int, lives: int = 4) -> None:
     assert state_of(reopened(files)) in allowed, f"seed {seed}"
 
 
-@settings(max_examples=400, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=tries(400), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(0, 1 << 40))
 @example(1)
 def test_after_a_crash_at_any_point_the_journal_is_what_was_synced_or_the_whole_of_what_was_being_synced(
@@ -157,7 +158,7 @@ def grown(seed: int) -> tuple[SimulatedFiles, State]:
     return files, run.allowed[-1]
 
 
-@settings(max_examples=400, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=tries(400), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(0, 1 << 40))
 def test_a_flipped_bit_anywhere_is_harmless_or_refused_but_never_believed(seed: int) -> None:
     files, expected = grown(seed)
@@ -171,7 +172,7 @@ def test_a_flipped_bit_anywhere_is_harmless_or_refused_but_never_believed(seed: 
     assert found == expected, f"seed {seed}, {path}"
 
 
-@settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=tries(200), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(0, 1 << 40))
 def test_a_lost_file_is_always_refused(seed: int) -> None:
     files, _ = grown(seed)
@@ -181,7 +182,7 @@ def test_a_lost_file_is_always_refused(seed: int) -> None:
         reopened(files)
 
 
-@settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=tries(200), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(0, 1 << 40))
 def test_a_file_cut_short_anywhere_is_harmless_or_refused_but_never_believed(seed: int) -> None:
     files, expected = grown(seed)
@@ -196,7 +197,7 @@ def test_a_file_cut_short_anywhere_is_harmless_or_refused_but_never_believed(see
     assert found == expected, f"seed {seed}, {path}"
 
 
-@settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=tries(200), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.integers(0, 1 << 40))
 def test_an_error_of_any_operation_stops_the_journal_and_loses_nothing_synced(seed: int) -> None:
     rng = random.Random(seed)

@@ -25,12 +25,13 @@ from oncekeeper.raft.ledger import values as ledger_values
 from oncekeeper.raft.ledger.ledger import LedgerCorrupt
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_model import KINDS, RULES, random_steps, run
+from tests.support.searches import tries
 
 small = st.integers(0, 119)
 steps = st.lists(st.tuples(st.integers(0, KINDS - 1), small, small, small, small), max_size=50)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=tries(300), deadline=None)
 @given(steps)
 def test_the_ledger_says_and_does_what_a_naive_ledger_does(
     drawn: list[tuple[int, int, int, int, int]],
@@ -39,7 +40,7 @@ def test_the_ledger_says_and_does_what_a_naive_ledger_does(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(tries(24)))
 def test_long_random_histories_agree_also_with_a_replica_that_is_restored_again_and_again(seed: int) -> None:
     run(random_steps(seed, 250), twin=seed % 2 == 0, version=NEWEST if seed % 3 else 1)
 

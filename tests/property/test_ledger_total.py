@@ -50,6 +50,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST, is_readable
 from tests.support.ledger_model import RULES, VALUES
+from tests.support.searches import tries
 
 # pytest would take names that start with Test for its own, so ``words.Testify`` is not imported by name.
 # Small numbers collide with the state; the rest are the borders of what can be encoded, and beyond.
@@ -155,7 +156,7 @@ def counted(command: Command) -> int:
     return len(batch)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=tries(300), deadline=None)
 @given(st.lists(proposals, max_size=6), st.sampled_from([1, NEWEST]))
 def test_any_command_values_are_answered_and_never_raise(drawn: list[Proposal], version: int) -> None:
     ledger = started(version)
@@ -174,7 +175,7 @@ def test_any_command_values_are_answered_and_never_raise(drawn: list[Proposal], 
     assert restored.digest() == ledger.digest()
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=tries(200), deadline=None)
 @given(proposals)
 def test_what_can_be_encoded_decodes_to_the_same(proposal: Proposal) -> None:
     try:

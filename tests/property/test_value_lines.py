@@ -31,6 +31,7 @@ from oncekeeper.raft.ledger.commands import (
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 ORDERED = ValueRule("account", ordered="account", if_dead="run")
 TIGHT = m.ValueSettings(12, 3, 2, 2, 2, 3, 3_000, 300)
@@ -137,7 +138,7 @@ def stormy(seed, rules):
     return world
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_the_tasks_of_an_account_start_in_order_whatever_dies(seed):
     world = stormy(seed, {"app.book": ORDERED, "app.flaky": ORDERED})
     for value in set(world.value_of.values()):
@@ -146,13 +147,13 @@ def test_the_tasks_of_an_account_start_in_order_whatever_dies(seed):
         assert set(starts) == {task_id for task_id, its in world.value_of.items() if its == value}
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(tries(6)))
 def test_all_tasks_under_limits_run_whatever_dies(seed):
     world = stormy(seed, {"app.flaky": ValueRule("account", 2), "app.call": ValueRule("account", 0, 20, 500)})
     assert set(world.starts) == set(world.value_of)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(tries(6)))
 @pytest.mark.parametrize(
     "rule",
     [ValueRule("account", 1, unique="waiting"), ValueRule("account", debounce_ms=200, debounce_max_ms=900)],

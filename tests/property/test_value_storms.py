@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from tests.support.searches import tries
 from tests.support.value_storm import Storm
 
 
@@ -14,7 +15,7 @@ def run_storms(seeds):
         Storm(seed).run()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_order_and_exclusion_hold_and_no_task_waits_for_a_sweep(seed):
     Storm(seed).run()
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from oncekeeper.node.coordinator import timing_wheel as wheels
 from oncekeeper.node.coordinator.timing_wheel import DUE_MS_MAX, TimingWheel
+from tests.support.searches import tries
 
 START_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
@@ -96,7 +97,7 @@ def play(steps: list[tuple[str, int, int]], start_ms: int = START_MS) -> None:
     assert len(wheel) == 0
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=tries(400), deadline=None)
 @given(STEPS, st.just(START_MS) | st.integers(0, 5_000))
 def test_it_fires_what_a_heap_would_fire_whatever_the_clock_does(
     steps: list[tuple[str, int, int]], start_ms: int
@@ -104,7 +105,7 @@ def test_it_fires_what_a_heap_would_fire_whatever_the_clock_does(
     play(steps, start_ms)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=tries(200), deadline=None)
 @given(
     st.lists(st.tuples(DELAYS.filter(lambda d: d > 0), st.booleans()), max_size=200),
     st.lists(st.integers(0, HOUR_MS), max_size=20),

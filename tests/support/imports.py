@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
@@ -167,10 +168,15 @@ def module_of(file: str) -> str:
     return ".".join(parts if parts[0] == "oncekeeper" else ["oncekeeper", *parts])
 
 
+@cache
+def tree_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text("utf-8"))
+
+
 def imports(path: Path, root: Path) -> Iterator[Import]:
     """Yields every import of a file, also those inside of functions and under TYPE_CHECKING."""
     file = str(path.relative_to(root))
-    nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+    nodes = list(ast.walk(tree_of(path)))
     for_types = {
         id(inner)
         for block in nodes
@@ -268,7 +274,7 @@ def _impure(path: Path, found: Sequence[Import], files: Mapping[str, str], pure:
                 yield f"{each}: it is pure, and that is not on the list of pure files"
         elif each.top not in PURE_LIBRARY and each.top not in CLOCKS:
             yield f"{each}: it is pure"
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+    for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Attribute) and any(node.attr in names for names in CLOCKS.values()):
             if ast.unparse(node.value).split(".")[0] in CLOCKS:
                 yield f"{path.name}:{node.lineno} is pure and reads a clock: {ast.unparse(node)}"

@@ -2,13 +2,12 @@
 
 import ast
 from collections import Counter
-from functools import cache
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-from tests.support.imports import LINES, PURE, old_names, sources, unit_of, violations
+from tests.support.imports import LINES, PURE, old_names, sources, tree_of, unit_of, violations
 from tests.support.surface import MODULES
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -41,10 +40,9 @@ RECORDED_EVENTS = "chaos/recording/events.py"
 """Its classes may share names with others, because their names are part of the format of history.jsonl."""
 
 
-@cache
 def classes_of(path: Path) -> list[ast.ClassDef]:
     """Returns the public classes that the file defines at its top level."""
-    body = ast.parse(path.read_text("utf-8")).body
+    body = tree_of(path).body
     return [each for each in body if isinstance(each, ast.ClassDef) and not each.name.startswith("_")]
 
 
@@ -161,7 +159,7 @@ def is_public(module: str, name: str) -> bool:
 def test_an_adapter_imports_only_public_names(adapter: str):
     imported: set[tuple[str, str]] = set()
     for path in (ROOT / "oncekeeper" / adapter).rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        for node in ast.walk(tree_of(path)):
             if isinstance(node, ast.Import):
                 imported |= {(each.name, "") for each in node.names}
             elif isinstance(node, ast.ImportFrom):

@@ -26,6 +26,7 @@ from oncekeeper import (
 )
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.client import Client
+from tests.support.searches import tries
 
 app = App("shop")
 effects: Counter[int] = Counter()
@@ -275,7 +276,7 @@ def test_a_restarted_node_testifies_and_nothing_waits_for_its_session(cluster: I
     assert f"Node {dead} testified" in " ".join(cluster.why(handle))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(tries(20)))
 def test_whatever_dies_each_task_takes_effect_once(cluster: InMemoryCluster, seed: int) -> None:
     rnd = random.Random(seed)
     handles = []

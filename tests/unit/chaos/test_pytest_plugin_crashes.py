@@ -132,6 +132,7 @@ def test_a_check_that_misses_the_effect_is_caught_at_its_line(home: Path) -> Non
     assert "A LIE: the effect stands, and it would run again: it takes effect twice" in text
 
 
+@pytest.mark.nightly
 def test_a_check_that_believes_too_early_is_caught_at_its_line(home: Path) -> None:
     report = crashed(note_before, home, fail=False)
     assert {each.lie for each in report.lies} == {
@@ -267,6 +268,7 @@ def test_checks_file_tells_the_truth_of_a_file_that_is_renamed_into_place(home: 
     assert not report.lies
 
 
+@pytest.mark.nightly
 def test_checks_file_takes_half_a_file_for_the_whole_and_is_caught(home: Path) -> None:
     def write(home: str) -> None:
         with open(home + "/out", "w") as file:
@@ -314,12 +316,14 @@ def is_sent(home: str) -> bool | None:
 def held(home: str) -> None: ...
 
 
+@pytest.mark.nightly
 def test_a_policy_of_rerun_passes_if_another_run_does_no_harm(home: Path) -> None:
     crashed(overwrite, home)
     with pytest.raises(AssertionError, match="run again, as it asked for, the effect stands: more than once"):
         crashed(add_line, home)
 
 
+@pytest.mark.nightly
 def test_a_check_that_cannot_tell_does_not_lie(home: Path) -> None:
     report = crashed(doubtful, home)
     assert len(report.unsure) == len(report.findings)

@@ -19,6 +19,7 @@ from oncekeeper.cli.task_files import body_in, tasks_in
 from oncekeeper.text import text_files
 from oncekeeper.text.strict_json import contradiction_in
 from oncekeeper.text.text_files import BadText
+from tests.support.searches import tries
 
 LINE = b'{"body": {"n": 1}}\n'
 TEXTS = st.text('"\\{}[]:, \nn\u00e9\N{THUMBS UP SIGN}', max_size=4)
@@ -106,7 +107,7 @@ def test_a_large_file_is_not_held_in_memory(monkeypatch, head, part, end, outcom
     assert most < 2_000_000
 
 
-@settings(max_examples=100)
+@settings(max_examples=tries(100))
 @given(st.lists(st.tuples(st.sampled_from(["n", "é", '"', "\\"]), VALUES, st.booleans()), max_size=4), VALUES)
 def test_an_object_is_refused_just_if_a_name_has_two_values(fields, beside):
     inner = ", ".join(

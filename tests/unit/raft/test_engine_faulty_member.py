@@ -14,6 +14,7 @@ from oncekeeper.raft import messages as wire
 from oncekeeper.raft.consensus.base import EngineCorrupt
 from oncekeeper.raft.messages import ForwardedCommands, Malformed, Message, Ping, command
 from tests.support.raft_net import Net
+from tests.support.searches import tries
 
 FAULTY = "n3"
 
@@ -59,7 +60,7 @@ def damaged(message: Message, chance: random.Random) -> Message | None:
     return None if isinstance(said, Ping) else said  # the transport keeps pings to itself
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_the_others_go_on_whatever_one_member_says(seed: int) -> None:
     chance = random.Random(seed)
     net = Net(seed=seed)

@@ -15,6 +15,7 @@ from oncekeeper.raft.members import GET_VOTE, OBSERVE, Member, Members, MembersC
 from oncekeeper.raft.messages import MEMBERS, AppendEntries, Message, PreVoteRequest, ProposeRefused, Vote
 from tests.support.member_storm import TwoTruths, Witness, storm, storm_with_lost_journals
 from tests.support.raft_net import MemoryJournal, Net
+from tests.support.searches import tries
 
 
 def change(net: Net, by: str, new: Members, after: int | None = None) -> object:
@@ -401,12 +402,12 @@ def test_the_vote_of_a_removed_node_does_not_count(bug: bool):
         a_removed_voter_and_one_that_is_behind(Net(voters=4))
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(tries(30)))
 def test_members_change_in_a_storm_and_no_two_replicas_differ(seed: int):
     storm(seed)
 
 
-@pytest.mark.parametrize("seed", range(19))
+@pytest.mark.parametrize("seed", range(tries(19)))
 def test_members_change_while_journals_are_lost_and_nothing_that_was_committed_is_replaced(seed: int):
     storm_with_lost_journals(seed)
 

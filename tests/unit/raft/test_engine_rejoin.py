@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.raft_net import MemoryJournal, Net
+from tests.support.searches import tries
 
 
 def deposed(net: Net) -> tuple[str, str, str]:
@@ -26,7 +27,7 @@ def lose_journal(net: Net, name: str) -> None:
     net[name].journal.rejoining = True
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(tries(10)))
 def test_a_deposed_leader_finds_no_majority_in_a_voter_that_forgot_who_deposed_it(seed: int):
     net = Net(seed=seed)
     old, new, third = deposed(net)

@@ -29,6 +29,7 @@ from oncekeeper.worker.work_journal import (
     State,
     WorkerJournal,
 )
+from tests.support.searches import tries
 
 INFO = HandlerInfo("t.act", "cpu", "short", False, 1000, 0, 0, 0, "hold", "default")
 WANTED = {
@@ -100,7 +101,7 @@ class Scripted:
         return f'"{value}"'.encode()
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=tries(150), deadline=None)
 @given(
     bodies=st.lists(st.sampled_from([body for body in WANTED if body != b"lease"]), min_size=1, max_size=30),
     lease_ends_at=st.none() | st.integers(0, 29),

@@ -12,6 +12,7 @@ from oncekeeper.node.coordinator import messages as m
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Join, Leave, Outcome, Revive, Rule, Verdict
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 HANDLERS = {name: handler(name) for name in ("pay", "send")}
 
@@ -56,7 +57,7 @@ def work(world: World, ms: int = 5_000) -> None:
         world.work_for_a_moment()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(tries(20)))
 def test_each_dependent_starts_once_and_only_after_the_tasks_before_it(seed: int) -> None:
     world = WorldOfDependents(seed, HANDLERS)
     begin(world)

@@ -12,6 +12,7 @@ from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 HANDLERS = {name: handler(name) for name in ("send", "train")}
 QUEUES = {"send": "mail", "train": "gpu"}
@@ -37,7 +38,7 @@ def for_seeds(seeds: range) -> None:
         test_each_task_takes_effect_once_and_only_where_its_queue_is_served(seed)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(tries(40)))
 def test_each_task_takes_effect_once_and_only_where_its_queue_is_served(seed: int) -> None:
     world = Checked(seed, HANDLERS, served={"n1": frozenset({"mail"}), "n2": frozenset({"gpu"})})
     for name in ("n1", "n2", "n3")[: 2 + seed % 2]:

@@ -17,6 +17,7 @@ from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
 from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 from tests.unit.node.coordinator.test_joined_slices import (
     INTERLEAVED,
     ROWS,
@@ -160,7 +161,7 @@ def run_with_faults(seed: int) -> None:
     assert world.effects == {task_id: 1 for row in rows for task_id in row.ids}
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_each_task_takes_effect_once_and_keeps_its_row_until_then(seed: int) -> None:
     run_with_faults(seed)
 

@@ -22,6 +22,7 @@ from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.worker.messages import Ended, Part, Report, Work
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all
+from tests.support.searches import tries
 
 NOW_MS = 1_000_000
 INTERLEAVED = (1, 11, 21, 2, 12, 22, 3, 13, 23)
@@ -336,7 +337,7 @@ def run_with_faults(seed: int) -> None:
     assert world.effects == {task_id: 1 for row in rows for task_id in row.ids}
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(tries(12)))
 def test_each_task_takes_effect_once_and_no_position_passes_it_before(seed: int) -> None:
     run_with_faults(seed)
 

@@ -23,6 +23,7 @@ from oncekeeper.schedules import Cron, parse
 from oncekeeper.worker.messages import HandlerInfo
 from tests.support.http_node import handler
 from tests.support.scheduled import START_MS, Killed, Leader, World
+from tests.support.searches import tries
 
 SECOND = 1_000
 
@@ -110,7 +111,7 @@ def test_a_leader_killed_between_any_two_steps_leaves_each_firing_to_happen_once
         assert world.ledger.firings == {}
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(tries(60)))
 def test_leaders_that_die_and_overlap_at_random_fire_everything_once(seed: int) -> None:
     draw = random.Random(seed)
     world = World()

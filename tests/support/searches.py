@@ -1,0 +1,10 @@
+"""How long the searches on generated input are. `make nightly` runs them whole, and with new examples."""
+
+import os
+
+IS_WHOLE = "ONCE_TEST_NEW_EXAMPLES" in os.environ
+
+
+def tries(whole: int) -> int:
+    """Returns how many seeds or examples a search gets: in `make test`, a quarter."""
+    return whole if IS_WHOLE else -(-whole // 4)
