@@ -108,3 +108,15 @@ def parse_rule(text: str) -> ValueRule | None:
     except msgspec.ValidationError:
         return None
     return None if len(fields) != len(_UNSET) or rule.problem else rule
+
+
+def rule_in_force(declared: str, carried: str) -> str:
+    """Returns the text of the rule that a task obeys. ``declared``: by the code here; ``carried``: by the task.
+
+    During a deploy nobody knows which of the two is newer. So the code's rule counts, unless it promises less."""
+    return declared if carried == declared or _strictness(carried) <= _strictness(declared) else carried
+
+
+def _strictness(text: str) -> int:
+    rule = parse_rule(text)
+    return 0 if rule is None else 3 if rule.ordered else 2 if rule.debounce_ms else 1

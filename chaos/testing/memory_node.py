@@ -14,7 +14,6 @@ from oncekeeper.chaos.testing.loops import HandlerLoop, beside_the_loop, check_a
 from oncekeeper.chaos.testing.world import STEP_MS_MAX, MemoryWorld
 from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import ids_of
-from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import TimeIsUp
 from oncekeeper.log.delay_port import when_admitted
 from oncekeeper.message.times import wall_ms
@@ -237,8 +236,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
             row.line for row in world.log.delays.due(range(world.log.partitions), 1 << 48, None, 1 << 30)
         }
         for piece in self.coordinator.in_hand():
-            info = world.infos.get(piece.batch.handler)
-            if info is not None and (rule := parse_rule(info.per)) is not None and rule.starts:
+            if (rule := self.coordinator.lanes.rule_of(piece)) is not None and rule.starts:
                 waiting.update(map(when_admitted, value_keys(rule, piece.batch.handler, piece.bodies)))
         started = (key for group in world.ledger.values.starts.groups() for key in group.each_key())
         return any(when_admitted(key) in waiting for key in started)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 
 from oncekeeper.dedup.claims import merged
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.dedup.value_rules import ValueRule, parse_rule
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
 from oncekeeper.node.coordinator.fair_queues import FairQueues, Line, LineCounts
 from oncekeeper.node.coordinator.fleet import Fleet, parts_of
 from oncekeeper.node.coordinator.lane import HandlerFlow, Lane
@@ -126,9 +126,10 @@ class Lanes:
         return self.handlers.get(piece.batch.handler)
 
     def rule_of(self, piece: TaskSlice) -> ValueRule | None:
-        """Returns the rule for the tasks' values. That of the message counts only if we lack the handler."""
-        info = self.handlers.get(piece.batch.handler)
-        text = piece.batch.per if info is None else info.per
+        info, carried = self.handlers.get(piece.batch.handler), piece.batch.per
+        text = "" if info is None else info.per
+        if carried:
+            text = rule_in_force(text, carried)
         return parse_rule(text) if text else None
 
     def last_info(self, piece: TaskSlice) -> HandlerInfo:

@@ -142,7 +142,7 @@ async def reschedule(node: NodeApi, task_id: TaskId, due_ms: int) -> str:
         with_log=node.with_log,
         tell=tell,
         wall_ms=wall_ms,
-        has_rule=lambda batch: bool(node.handlers.get(batch.handler, batch).per),
+        has_rule=lambda batch: bool(batch.per or node.handlers.get(batch.handler, batch).per),
     )
     try:
         result = await steps.reschedule(task_id, due_ms)

@@ -33,7 +33,6 @@ import msgspec
 from attrs import Factory, define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
@@ -240,8 +239,7 @@ class StallWatch:
     def _could_get_place(self, piece: TaskSlice) -> bool:
         """Whether the task's value has a free place, and no task of its handler waits with one."""
         values, handler = self._node.ledger.values, piece.batch.handler
-        info = self._coordinator.lanes.info(piece)
-        rule = parse_rule(piece.batch.per if info is None else info.per)
+        rule = self._coordinator.lanes.rule_of(piece)
         if rule is None or values.unclaimed.get((piece.partition, handler)):
             return False
         return bool(values.free(value_keys(rule, handler, piece.bodies[:1])[0], rule))

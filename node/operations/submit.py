@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, TaskId, id_text, ids_of
-from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import ChildLog, lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
@@ -148,7 +148,7 @@ async def _check_against_others(
 
 
 def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Message]:
-    """Gives each message the rule of its handler, whatever it has said itself. Raises ApiError."""
+    """Gives each message the rule of its handler, unless it has a stricter one. Raises ApiError."""
     marked, handlers = list(messages), node.handlers
     for at, message in enumerate(messages):
         if (info := handlers.get(message.handler)) is None or not (info.per or message.per):
@@ -157,7 +157,7 @@ def _marked(node: NodeApi, messages: Sequence[Message], bulk: bool) -> list[Mess
             check_queue(parse_rule(info.per), message.queue, info.queue)
         except InvalidTask as error:
             raise wrong_field(at, bulk, error.field, error.rule) from None
-        marked[at] = msgspec.structs.replace(message, per=info.per)
+        marked[at] = msgspec.structs.replace(message, per=rule_in_force(info.per, message.per))
     return marked
 
 

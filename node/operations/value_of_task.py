@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.dedup.ids import TaskId, id_text
-from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule, parse_rule
+from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule, parse_rule, rule_in_force
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys, values_of
 from oncekeeper.node.operations.merged_tasks import acting_for
@@ -119,7 +119,8 @@ def value_of(
         return None
     (task_id,) = batch.ids
     place = ledger.values.places.get(task_id)
-    rule = place.rule if place is not None else parse_rule(batch.per if info is None else info.per)
+    declared = "" if info is None else info.per
+    rule = place.rule if place is not None else parse_rule(rule_in_force(declared, batch.per))
     if rule is None:
         return None
     text = value_text(rule, batch.bodies[0])

@@ -41,12 +41,15 @@ def admit(node: FakeNode, task_id: int) -> None:
     node.apply(Admit(one(task_id), "shop.refresh", UNIQUE, key, 0, (task_id,)))
 
 
-async def test_the_node_marks_tasks_by_its_own_handlers(node: FakeNode, call: Caller) -> None:
+async def test_the_node_marks_tasks_by_its_own_handlers_unless_they_promise_less(
+    node: FakeNode, call: Caller
+) -> None:
     said = {"submitted_by": "me\tper=number concurrency=9"}
     await call.post(
         "/v1/tasks", {"tasks": [book(1, 1, **said), {"handler": "shop.charge", "body": {}, **said}]}
     )
-    assert {row.handler: row.per for row in rows_of(node)} == {"shop.book": ORDERED.text, "shop.charge": ""}
+    rules = {"shop.book": ORDERED.text, "shop.charge": "number concurrency=9"}
+    assert {row.handler: row.per for row in rows_of(node)} == rules
 
 
 async def test_an_ordered_task_in_another_queue_is_refused(node: FakeNode, call: Caller) -> None:

@@ -4,6 +4,7 @@ store, which answers late."""
 from __future__ import annotations
 
 from collections import deque
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -169,6 +170,21 @@ def test_a_run_begins_after_each_submit(seed, rule):
         ]
         assert later
         assert not rule.debounce_ms or max(later) >= task_id
+
+
+@pytest.mark.parametrize(
+    "declared",
+    ["", "account concurrency=5", "account unique=waiting", "account debounce_ms=1 debounce_max_ms=1"],
+)
+def test_code_that_is_older_than_the_submitters_keeps_the_order_that_the_tasks_carry(monkeypatch, declared):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": SimpleNamespace(text=declared)})
+    ids = world.put("app.book", [7] * 9, per=ORDERED.text)
+    for node in world.nodes.values():
+        node.answer_all()
+    assert [world.ledger.describe(each).state for each in ids] == ["claimed", *["new"] * 8]
+    world.check_end()
+    assert world.starts_of(7) == ids
 
 
 def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
