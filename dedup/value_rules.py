@@ -56,6 +56,11 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         return bool(self.ordered or self.debounce_ms)
 
     @cached_property
+    def takes_turns(self) -> bool:
+        """Whether a task of a value starts only when the one that got its place before it has ended."""
+        return self.keeps_order or self.unique == "unfinished"
+
+    @cached_property
     def at_once(self) -> int:
         """How many tasks of one value may run at the same time; 0: any number."""
         return 1 if self.keeps_order else self.concurrency

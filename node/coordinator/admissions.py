@@ -13,8 +13,10 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from attrs import define, field
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import when_admitted
+from oncekeeper.message.parent_names import parent_anywhere
 from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.settlements import Closing
 from oncekeeper.node.coordinator.slices import SliceState, SpanReader, TaskSlice, gather_ids, is_keyed
@@ -60,7 +62,15 @@ class Admitting(msgspec.Struct):
         times: list[int] = []
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
-        return Admit(gather_ids(pieces), self.handler, self.rule, keys, self.partition, offsets, tuple(times))
+        ids, parents = gather_ids(pieces), _parents(pieces) if self.rule.unique == "unfinished" else ()
+        return Admit(ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents)
+
+
+def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
+    parents: list[TaskId] = []
+    for piece in pieces:
+        parents += [parent_anywhere(piece.batch.submitted_by) or 0] * piece.count
+    return tuple(parents) if any(parents) else ()
 
 
 @define(eq=False, slots=False)

@@ -28,6 +28,7 @@ from oncekeeper.message.envelope import (
     check_options_size,
     validate_message,
 )
+from oncekeeper.message.parent_names import names_cluster, parent_text
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import (
@@ -50,7 +51,7 @@ from oncekeeper.node.operations.submit import (
     submit,
     wrong_field,
 )
-from oncekeeper.submits.parent import names_cluster, parent_text, with_cluster
+from oncekeeper.submits.parent import with_cluster
 from oncekeeper.submits.together import NOT_TOGETHER
 from oncekeeper.text.cutting import cut
 from oncekeeper.text.strict_json import contradiction_in

@@ -104,20 +104,19 @@ def _cause(ledger: Ledger, place: ValuePlace, old_ms: int, for_people: int) -> s
     if rule.unique and place.merge and not place.was_claimed:
         # If the log has lost the task, it never starts, and takes all later submits with it.
         return "long_first" if place.since_ms < old_ms and not ledger.values.wait_ms(place) else ""
-    if rule.merges and not (place.was_claimed and (place.is_open or rule.at_once)):
+    if rule.merges and not (place.was_claimed and (rule.takes_turns or rule.at_once)):
         return ""  # it has not started, or later submits have a run of their own
     if for_people and place.was_claimed and not place.is_running:
         now = ledger.describe(place.id)
         if now.state == "dead" or now.held_by:
-            is_in_the_way = rule.ordered or rule.debounce_ms or place.is_open
-            return "dead_first" if now.state == "dead" else "doubt_first" if is_in_the_way else ""
+            return "dead_first" if now.state == "dead" else "doubt_first" if rule.takes_turns else ""
     if place.since_ms >= old_ms:
         return ""
     if not rule.merges:
         return "long_first" if rule.at_once else ""
     if place.is_open:
         return "long_first" if place.merge else ""
-    has_follower = (place.is_running or rule.debounce_ms) and ledger.values.open_place(place.key)
+    has_follower = (place.is_running or rule.takes_turns) and ledger.values.open_place(place.key)
     # The time of a debounced task counts from the first submit of its burst.
     return "long_first" if has_follower and place.since_ms + rule.debounce_max_ms < old_ms else ""
 

@@ -21,9 +21,10 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog, bytes_of
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.parent_names import parent_of
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.operations.id_sets import IdSet
-from oncekeeper.submits.parent import hides_parent, parent_of
+from oncekeeper.submits.parent import hides_parent
 
 BLOCK = 1024
 BLOCKS_MAX = 4096

@@ -25,13 +25,14 @@ from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.log.children import ChildLog, lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
+from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
 from oncekeeper.node.operations.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
-from oncekeeper.submits.parent import as_child, names_cluster
+from oncekeeper.submits.parent import as_child
 from oncekeeper.submits.value_order import ValueOrder
 from oncekeeper.text.hints import IS_NEW, NO_TASK, OWN_NAMES, not_registered
 

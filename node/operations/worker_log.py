@@ -48,6 +48,7 @@ from oncekeeper.message.envelope import (
     check_options,
     check_traceparent,
 )
+from oncekeeper.message.parent_names import parent_text
 from oncekeeper.message.rows import decode_batch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
@@ -57,7 +58,7 @@ from oncekeeper.node.operations.submit import first_that_is
 from oncekeeper.node.operations.worker_rights import check_own, shown_conflict
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.submits.owned_records import NO_BATCHES, is_note, note_ids
-from oncekeeper.submits.parent import as_child, parent_text
+from oncekeeper.submits.parent import as_child
 from oncekeeper.text.cutting import cut
 
 SMALL_BYTES = 64 * 1024  # a larger call is parsed in a thread, and shares no commit

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.parent_names import parent_text
 from oncekeeper.sql.database import UserDatabase
 from oncekeeper.sql.late_client import LateClient
 from oncekeeper.sql.outbox_look import OutboxLook, OutboxRows, first_line
@@ -23,7 +24,7 @@ from oncekeeper.sql.outbox_rows import Entry, StoredRow, row_of, rows_of_group, 
 from oncekeeper.sql.outbox_table import OutboxTable
 from oncekeeper.submits.owned import Submit, batches_of
 from oncekeeper.submits.owned_records import submitted_at
-from oncekeeper.submits.parent import parent_here, parent_text
+from oncekeeper.submits.parent import parent_here
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client

@@ -2,24 +2,23 @@
 
 The name stands at the start of ``submitted_by``, as in "task 17 on web1:812 gunicorn". Every release keeps that
 text, and it costs no further write. Any submitter can write any text there, so no node reads it from the log to
-decide anything. It only tells the program that stores new tasks whose children they are (``as_child``).
+decide that a task may start, or has run. It tells the program that stores new tasks whose children they are
+(``as_child``), and it keeps a unique task from being merged into its own parent.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 from oncekeeper.context import attempt_of, running_task
-from oncekeeper.dedup.ids import TaskId, parse_id
 from oncekeeper.log.children import child_of
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.parent_names import parent_of, parent_text
 
 OUTBOX = "the outbox"
 """Stands in place of the parent if a row of the outbox has none."""
-_PARENT = re.compile(r"task (k[0-9a-f]{32}|[0-9]{1,19})(?: of cluster (\S{1,100}))?(?= on |\Z)")
 _of_rows = ContextVar("oncekeeper_parent_of_rows", default="")
 
 
@@ -40,22 +39,10 @@ def with_cluster(task: str, cluster_id: str) -> str:
     return f"task {task} of cluster {cluster_id}"
 
 
-def names_cluster(submitted_by: str) -> bool:
-    """Whether the text names a parent together with its cluster."""
-    match = _PARENT.match(submitted_by)
-    return match is not None and match[2] is not None
-
-
 def submitter(program: str, cluster_id: str) -> str:
     """Returns ``submitted_by`` for the tasks that are submitted here and now."""
     parent = parent_here(cluster_id)
     return f"{parent} on {program}" if parent else program
-
-
-def parent_text(submitted_by: str) -> str:
-    """Returns the part that names the parent; "" if there is none."""
-    match = _PARENT.match(submitted_by)
-    return match[0] if match else ""
 
 
 @contextmanager
@@ -66,17 +53,6 @@ def moving_rows(parent: str) -> Iterator[None]:
         yield
     finally:
         _of_rows.reset(token)
-
-
-def parent_of(submitted_by: str, cluster_id: str) -> TaskId | None:
-    """Returns the parent, if there is one in this cluster."""
-    match = _PARENT.match(submitted_by)
-    if match is None or match[2] not in (None, cluster_id):
-        return None
-    try:
-        return parse_id(match[1])
-    except ValueError:
-        return None
 
 
 def as_child(batch: TaskBatch, cluster_id: str) -> TaskBatch:

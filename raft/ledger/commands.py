@@ -210,6 +210,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     partition: int
     offsets: tuple[int, ...]
     times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
+    parents: tuple[
+        TaskId, ...
+    ] = ()  # none, or for each task the one whose handler submitted it, or 0. Version 7
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):

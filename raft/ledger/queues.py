@@ -46,6 +46,7 @@ from oncekeeper.raft.ledger.state import (
     put,
     reject,
 )
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
 KINDS = ("cpu", "io")
 LENGTHS = ("short", "long")
@@ -100,6 +101,8 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         else:
             if command.running and isinstance(value, OpenClaim) and state.version >= STOPPED_SINCE:
                 state.stopped.set(part, command.by)
+                for place in state.values.of(part) if state.version >= IN_TURNS_SINCE else ():
+                    state.values.close(place)  # a later submit would be cancelled with it
             put(spans, count, Outcome.BUSY)
     return Answered(tuple(spans))
 

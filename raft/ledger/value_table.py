@@ -25,7 +25,8 @@ from oncekeeper.raft.ledger.recent_starts import RecentStarts, StartGroup
 
 VALUES_SINCE = 6
 IN_TURNS_SINCE = 7
-"""A recovery may give an ordered value several places. From this version on, only the first can be claimed."""
+"""A value may have several places although its tasks must not overlap: after a recovery, a stop, or when a handler
+has submitted its successor. From this version on, only the first can be claimed."""
 UNCLAIMED_MAX = 32
 """How many tasks of one value may have a place and wait for a worker. So one value cannot fill a node's lanes."""
 PLACES_MAX = 1_048_576
@@ -141,7 +142,7 @@ class ValueTable:
         value = self._values[place.key]
         is_full = 0 < rule.at_once <= value.running + granted
         # The retry of a debounced task could otherwise undo a later run, with older arguments.
-        if rule.debounce_ms or (rule.ordered and version >= IN_TURNS_SINCE):
+        if rule.debounce_ms or (rule.takes_turns and version >= IN_TURNS_SINCE):
             is_full |= next(iter(value.places)) != place.id
         return RUNNING_LOOK_MS if is_full else 0
 
@@ -189,6 +190,11 @@ class ValueTable:
         if not place.was_claimed:
             self._count_as_claimed(place)
         self.freed.append(place.key)
+
+    def close(self, place: ValuePlace) -> None:
+        """No further task is merged into this one."""
+        if place.is_open:
+            place.is_open, self._values[place.key].open = False, None
 
     def put_before_newer(self, place: ValuePlace) -> None:
         """Lets the tasks that stand behind this one in its partition also follow it among the places."""
@@ -260,8 +266,8 @@ class ValueTable:
         value.running += 1
         if not place.was_claimed:
             self._count_as_claimed(place)
-        if place.is_open and place.rule.unique != "unfinished":
-            place.is_open, value.open = False, None  # this run may miss what a later submit is about
+        if place.rule.unique != "unfinished":
+            self.close(place)  # this run may miss what a later submit is about
 
 
 def _keeps_place(rule: ValueRule, new: object) -> bool:

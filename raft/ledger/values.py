@@ -8,7 +8,8 @@ cannot overtake it. After a recovery from a backup, suspects and dead letters ma
 
 **No submit is swallowed.** Only a task that was never claimed is merged, and only into an *open* one. A task stops
 being open with its first claim, so its run begins after all submits that it stands for. ``unique="unfinished"`` is
-the exception that a user asks for: such a task is open until it has ended.
+the exception that a user asks for: such a task is open until it has ended, is told to stop, or its handler has
+submitted a successor.
 
 A merged task never runs. It is executed when the task that stands for it is executed. If that task dies or is
 cancelled, the merged one is cancelled. Either way the ledger keeps the link until the leader has copied it to the
@@ -30,7 +31,7 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import Admit, Answered, Done, ForgetLeads, Outcome, Span, TasksMerged
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
-from oncekeeper.raft.ledger.value_table import ValuePlace
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, ValuePlace
 
 
 def admit(state: LedgerState, command: Admit) -> Answered:
@@ -133,8 +134,8 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_place(key)) is None:
             place.is_open = True
-        elif other.rule.unique != rule.unique:
-            # The handler's rule has changed. The other task may have started, or have arguments that are too old.
+        elif other.rule.unique != rule.unique or _is_successor(state, command, at, other):
+            # After a change of the rule, the other task may have started, or have arguments that are too old.
             other.is_open, place.is_open = False, True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
             return _merge(state, place, other)  # the other half of the entries is for claims
@@ -142,6 +143,11 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if rule.debounce_ms and place.was_claimed:
         values.put_before_newer(place)  # a node asks for keyed tasks and for others in separate commands
     return Outcome.SETTLED
+
+
+def _is_successor(state: LedgerState, command: Admit, at: int, other: ValuePlace) -> bool:
+    """Whether the other task's handler has submitted this one. Then its run is over, or as good as over."""
+    return state.version >= IN_TURNS_SINCE and other.was_claimed and other.id in command.parents[at : at + 1]
 
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:

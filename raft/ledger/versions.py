@@ -73,7 +73,8 @@ letters can be closed, tasks hold places for their values (raft/ledger/values.py
 From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
 keys are remembered (raft/ledger/key_keeping.py).
 Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names the time that it follows
-(raft/ledger/schedules.py), and the places of an ordered value take turns (``IN_TURNS_SINCE``)."""
+(raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), and no
+task is merged into one that was stopped, or that has submitted it (raft/ledger/values.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

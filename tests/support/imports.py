@@ -77,6 +77,7 @@ PURE = (
     "oncekeeper/log/delay_port.py",
     "oncekeeper/message/firings.py",
     "oncekeeper/message/flows.py",
+    "oncekeeper/message/parent_names.py",
     "oncekeeper/log/partitioning.py",
     "oncekeeper/log/port.py",
     "oncekeeper/message/calls.py",

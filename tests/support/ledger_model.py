@@ -253,7 +253,8 @@ class ValueDecoder(Decoder):
         times_ms = (
             tuple(70 * number + 99 * (number % 2) for number in numbers) if self.rule.debounce_ms else ()
         )
-        return Admit(ids, "h", self.rule, keys, c % 7 // 6, tuple(numbers), times_ms)
+        parents = tuple(self.model.places)[d % 3 :][: len(numbers)] if d % 2 else ()
+        return Admit(ids, "h", self.rule, keys, c % 7 // 6, tuple(numbers), times_ms, parents)
 
 
 def _number(task_id: TaskId) -> int:

@@ -24,6 +24,7 @@ class Place:
     seen: One | None
     """The task's state when it was last looked at."""
     is_open: bool = False
+    was_claimed: bool = False
 
 
 @dataclass
@@ -95,7 +96,14 @@ class NaiveValues(NaiveLedger):
         new = Place(key, rule, command.partition, command.offsets[at], [*command.times_ms[at : at + 1]], one)
         new.is_open = rule.merges and (one is None or one.how == "held")
         lead = next((other for other, old in self.places.items() if old.key == key and old.is_open), None)
-        if new.is_open and lead is not None and self.places[lead].rule.unique != rule.unique:
+        is_successor = (
+            self.version >= 7 and lead in command.parents[at : at + 1] and self.places[lead].was_claimed
+        )
+        if (
+            new.is_open
+            and lead is not None
+            and (self.places[lead].rule.unique != rule.unique or is_successor)
+        ):
             self.places[lead].is_open = False
         elif new.is_open and lead is not None:
             old = self.places[lead]
@@ -138,12 +146,14 @@ class NaiveValues(NaiveLedger):
             self.starts.append(
                 Start(each, self.index, place.key, place.rule.window_ms + command.start_within_ms)
             )
+        place.was_claimed = True
         place.is_open &= place.rule.unique == "unfinished"
         return said
 
     def must_wait(self, each: TaskId, rule: ValueRule, running: int, started: int) -> bool:
         first = next(other for other, place in self.places.items() if place.key == self.places[each].key)
-        is_behind = bool(rule.debounce_ms or (rule.ordered and self.version >= 7)) and first != each
+        since_7 = self.version >= 7 and (rule.ordered or rule.unique == "unfinished")
+        is_behind = bool(rule.debounce_ms or since_7) and first != each
         return is_behind or 0 < rule.at_once <= running or 0 < rule.starts <= started
 
     def settle(self, session: int, settlement: Settlement, each: TaskId) -> Said:

@@ -21,7 +21,7 @@ from oncekeeper.raft.ledger.commands import (
     Verdict,
 )
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.value_table import UNCLAIMED_MAX, VALUES_SINCE
+from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, UNCLAIMED_MAX, VALUES_SINCE
 from tests.support.ledger_driver import Driver
 
 A, B = b"a" * 16, b"b" * 16
@@ -51,9 +51,9 @@ class Values(Driver):
     def each(self, command):
         return [outcome for count, outcome in self.outcomes(command) for _ in range(count)]
 
-    def admit(self, *ids, key=A, at_ms=0):
+    def admit(self, *ids, key=A, at_ms=0, parents=()):
         times = (at_ms,) * len(ids) if self.rule.debounce_ms else ()
-        return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times))
+        return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times, parents))
 
     def start(self, *ids):
         return self.each(Claim(self.session, ids_of(ids), needs_place=True))
@@ -73,6 +73,23 @@ def test_after_a_change_of_the_rule_no_submit_is_swallowed_by_a_run_of_the_old_o
     it.admit(2, 3)
     it.end(1)
     assert sorted(it.states(2, 3)) == ["merged", "new"]
+
+
+@pytest.mark.parametrize("cause", ["stop", "successor"])
+@pytest.mark.parametrize("version", [VALUES_SINCE, IN_TURNS_SINCE])
+def test_an_unfinished_task_that_cannot_stand_for_a_submit_is_followed_by_it(cause, version):
+    it = Values(ValueRule("feed", unique="unfinished"))
+    it.raise_version(version)
+    assert it.admit(1) + it.start(1) + it.admit(2, parents=(77,)) == [PLACED, GRANTED, MERGED]
+    if cause == "stop":
+        it.do(Cancel(ids_of([1]), "ann", running=True))
+    answers = it.admit(3, 4, parents=(1, 1) if cause == "successor" else ())
+    if version == VALUES_SINCE:
+        assert answers == [MERGED, MERGED]
+        return
+    assert answers + it.start(3) == [PLACED, MERGED, LIMITED]
+    it.end(1)
+    assert (it.start(3), it.states(2, 4)) == ([GRANTED], ["executed", "merged"])
 
 
 def test_too_many_recent_starts_hold_back_only_tasks_with_a_rate(monkeypatch):

@@ -178,3 +178,18 @@ def test_a_client_keeps_the_rules_that_it_has_learnt_while_no_node_answers(monke
     for clock.now_s, ask in ((0, down), (1, down), (6, lambda: answer), (60, down), (70, down), (71, down)):
         found.append(known.rule_of("shop.book", ask))
     assert (found, len(asked)) == (["", ""] + ["a ordered=a"] * 4, 2)
+
+
+@pytest.mark.parametrize("submit_now", [False, True])
+def test_an_unfinished_handler_can_submit_its_own_successor(oncekeeper_cluster, submit_now):
+    app, pages = App("feeds"), []
+
+    @app.task(per="feed", unique="unfinished", on_doubt="rerun")
+    def read(feed: int, page: int) -> None:
+        pages.append(page)
+        if page < 9:
+            read.options(submit_now=submit_now).submit(feed, page + 1)
+
+    oncekeeper_cluster.submit(read, 1, 0)
+    oncekeeper_cluster.run_until_idle()
+    assert pages == [*range(10)]
