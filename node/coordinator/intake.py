@@ -233,8 +233,16 @@ class Intake:
     def line_up(self, piece: TaskSlice) -> None:
         """Queues the piece for a claim, unless it has to wait for other tasks, its queue is paused, or another node
         must run it."""
-        if piece.batch.after and self._waits_for_tasks(piece):
+        if not piece.batch.after:
+            self._line_up_for_value(piece)
             return
+        # A task with a place has its wait behind it. If it waited again for a task that somebody has retried, that
+        # one could be waiting for the place.
+        for part, has_place in divided(piece, self._ledger.values.have_lined_up(piece.ids)):
+            if has_place or not self._waits_for_tasks(part):
+                self._line_up_for_value(part)
+
+    def _line_up_for_value(self, piece: TaskSlice) -> None:
         if (rule := self._lanes.rule_of(piece)) is None:
             self._line_up_free(piece)
             return

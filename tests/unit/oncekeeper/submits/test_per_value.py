@@ -9,7 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from oncekeeper import App, ClusterUnreachable, GiveUp, InvalidTask, Letter, UnknownSubmit, current_task
+from oncekeeper import (
+    App,
+    ClusterUnreachable,
+    GiveUp,
+    InvalidTask,
+    Letter,
+    Retry,
+    UnknownSubmit,
+    current_task,
+)
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.connection import known_handlers
 from oncekeeper.connection.known_handlers import KnownHandlers
@@ -193,3 +202,27 @@ def test_an_unfinished_handler_can_submit_its_own_successor(oncekeeper_cluster, 
     oncekeeper_cluster.submit(read, 1, 0)
     oncekeeper_cluster.run_until_idle()
     assert pages == [*range(10)]
+
+
+def test_a_task_that_has_begun_does_not_wait_again_for_an_earlier_one_that_is_retried(oncekeeper_cluster):
+    app, ran = App("bank"), []
+
+    @app.task(per="account", ordered=True, if_dead="run")
+    def charge(account: int) -> None:
+        ran.append("charge")
+        if len(ran) == 1:
+            raise GiveUp("declined")
+
+    @app.task(per="account", ordered=True)
+    def settle(account: int) -> None:
+        ran.append("settle")
+        if len(ran) == 2:
+            raise Retry("busy", after=60)
+
+    first = oncekeeper_cluster.submit(charge, 7)
+    second = settle.options(after=first, if_fails="run").submit(7)
+    oncekeeper_cluster.advance(1)
+    assert ran == ["charge", "settle"]
+    first.retry()
+    oncekeeper_cluster.run_until_idle()
+    assert (ran[2:], first.status(), second.status()) == (["settle", "charge"], "executed", "executed")
