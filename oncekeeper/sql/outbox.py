@@ -89,15 +89,20 @@ class DatabaseOutbox:
         tracestate: str,
         priority: int | None,
         parent: str | None = None,
+        per: str | None = None,
     ) -> dict[str, Any]:
         """Returns the row of a task. Only the row of a task that may expire has the time of its submit. The other
-        rows stay plain, and more of them share one write to the log. ``parent``: None for the running task."""
+        rows stay plain, and more of them share one write to the log. ``parent``: None for the running task.
+        ``per``: None for the rule of the application's handler."""
         if "\0" in entry[3]:
             raise InvalidTask("key", "must have no NUL character, because databases cannot store it")
         handler = self._handlers.get(entry[1])
         may_expire = handler is None or handler.expires_ms
         parent = parent_here() if parent is None else parent
-        return row_of(entry, after, if_fails, submitted_ms if may_expire else 0, tracestate, priority, parent)
+        if per is None:
+            per = "" if handler is None else handler.per
+        submitted_ms = submitted_ms if may_expire else 0
+        return row_of(entry, after, if_fails, submitted_ms, tracestate, priority, parent, per)
 
     def rows_of_owned(self, ours: Client, submits: list[Submit]) -> tuple[list[Submit], list[dict[str, Any]]]:
         """Returns those of a handler's submits that the outbox can take, and their rows.
@@ -121,7 +126,7 @@ class DatabaseOutbox:
         further = batch.after, batch.if_fails, ours.wall_ms(), batch.tracestate, batch.priority
         for key, body in zip(batch.keys, batch.bodies, strict=True):
             entry = (*names, key, body.decode(), *shared, batch.traceparent)
-            yield self.row(entry, *further, parent_text(batch.submitted_by))
+            yield self.row(entry, *further, parent_text(batch.submitted_by), batch.per)
 
     def store(self, client: Client, rows: Sequence[Mapping[str, Any]]) -> None:
         """Stores the tasks of rows that are in no table. Raises InvalidTask for the first that is refused."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import msgspec
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id
-from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
 from oncekeeper.message.envelope import THENS, TIME_MS_MAX, TaskBatch, check_number_after, check_traceparent
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 DEPENDENT = "+after"
 """Follows the application's name in the rows of tasks that wait for others, expire, or have a ``tracestate``, a
-priority or a parent. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older
+priority, a parent or a rule. Their ``body`` is a Dependent. So the table needs no new column. And nodes of older
 releases, which would start such a task too early, leave its row to newer ones."""
 FLOW = "+flow" + DEPENDENT
 """Stands in its place if the task waits for a flow. Older releases leave such a row, too."""
@@ -46,7 +46,12 @@ _GROUP_TASKS = 256  # in one row; each may have the largest body
 _Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)]
 
 
-class Dependent(msgspec.Struct, omit_defaults=True):
+WITH_RULE = '{"per":'
+"""How the text of a Dependent begins if it has a rule."""
+
+
+class Dependent(msgspec.Struct, omit_defaults=True, kw_only=True):
+    per: str = ""  # release 0.2.0 ignores it, and takes the rule from its own code
     after: list[str]
     if_fails: str
     body: msgspec.Raw
@@ -85,12 +90,22 @@ def row_of(
     tracestate: str = "",
     priority: int | None = None,
     parent: str = "",
+    per: str = "",
 ) -> dict[str, Any]:
     """Returns the row of a task, by column. ``submitted_ms``: only for a task that expires."""
     values: dict[str, Any] = dict(zip(COLUMNS, entry, strict=True))
-    if after or submitted_ms or tracestate or priority is not None or parent:
+    if after or submitted_ms or tracestate or priority is not None or parent or per:
         body = msgspec.Raw(values["body"].encode())
-        dependent = Dependent(after_texts(after), if_fails, body, submitted_ms, tracestate, priority, parent)
+        dependent = Dependent(
+            per=per,
+            after=after_texts(after),
+            if_fails=if_fails,
+            body=body,
+            submitted_ms=submitted_ms,
+            tracestate=tracestate,
+            priority=priority,
+            parent=parent,
+        )
         values["app"] += FLOW if parents_in(after) else DEPENDENT
         values["body"] = msgspec.json.encode(dependent).decode()
     return values
@@ -149,6 +164,7 @@ class _Shared(msgspec.Struct, frozen=True):
     tracestate: str
     priority: int | None
     parent: str
+    per: str
 
 
 class _Task(msgspec.Struct):
@@ -171,9 +187,9 @@ class _Writes:
         self._by_options: dict[_Shared, int] = {}  # the last call with these options
         self._by_value: dict[bytes, int] = {}  # the last call with a task of this value
 
-    def add(self, shared: _Shared, task: _Task, handler: Handler | None) -> None:
-        rule = parse_rule(handler.per) if handler is not None and needs_order(handler) else None
-        value = None if rule is None else value_keys(rule, shared.handler, [task.body])[0]
+    def add(self, shared: _Shared, task: _Task) -> None:
+        rule = parse_rule(shared.per)
+        value = value_keys(rule, shared.handler, [task.body])[0] if rule and rule.keeps_order else None
         at = self._by_options.get(shared)
         if at is None or (value is not None and at < self._by_value.get(value, 0)):
             at = self._by_options[shared] = len(self.calls)
@@ -198,29 +214,30 @@ def store_rows(client: Client, rows: Iterable[StoredRow], handlers: Mapping[str,
                 if is_group:
                     _store_group(client, row)
                     continue
-                shared, task = _task_of(row)
+                shared, task = _task_of(row, handlers)
             except (InvalidTask, KeyConflict) as error:
                 refused[row.number] = str(error)
                 continue
             is_repeat = (shared.queue, task.key) in seen
-            (repeats if is_repeat else firsts).add(shared, task, handlers.get(shared.handler))
+            (repeats if is_repeat else firsts).add(shared, task)
             seen.add((shared.queue, task.key))
         for shared, tasks in (*firsts.calls, *repeats.calls):
             refused.update(_store(client, shared, tasks, handlers.get(shared.handler)))
     return refused
 
 
-def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
+def _task_of(row: StoredRow, handlers: Mapping[str, Handler]) -> tuple[_Shared, _Task]:
     """Raises InvalidTask for mistakes that ``Client.store`` does not look for."""
     try:
         found = msgspec.convert(row._asdict(), _Columns)
         body, after, if_fails, submitted_ms, tracestate = found.body.encode(), NO_IDS, "", 0, ""
-        priority, parent = None, ""
+        priority, parent, per = None, "", ""
         if found.app.endswith(DEPENDENT):
             dependent = msgspec.json.decode(body, type=Dependent)
             body, after, if_fails = bytes(dependent.body), parse_after(dependent.after), dependent.if_fails
             submitted_ms = -(-dependent.submitted_ms // SUBMITTED_STEP_MS) * SUBMITTED_STEP_MS
             tracestate, priority, parent = dependent.tracestate, dependent.priority, dependent.parent
+            per = dependent.per
     except UNDECODABLE as error:
         raise InvalidTask(*explain(error, "body")) from None
     except ValueError as error:
@@ -230,6 +247,9 @@ def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
             "then", f"must be empty, or one of {', '.join(THENS)}, not {quoted(found.then, 40)}"
         )
     check_traceparent(found.traceparent)
+    if per and parse_rule(per) is None:
+        raise InvalidTask("per", f"is no rule for values: {quoted(per, 40)}")
+    handler = handlers.get(found.handler)
     options = found.handler, found.queue, found.ttr_ms, found.due_ms, found.then, found.traceparent
     shared = _Shared(
         *options,
@@ -239,6 +259,7 @@ def _task_of(row: StoredRow) -> tuple[_Shared, _Task]:
         tracestate,
         priority,
         parent,
+        rule_in_force(handler.per if handler else "", per),
     )
     return shared, _Task(found.number, found.task_key, body)
 
@@ -251,7 +272,7 @@ def _store(
     options = msgspec.structs.asdict(shared)
     try:
         with moving_rows(options.pop("parent")):
-            client.store(bodies=bodies, keys=keys, per=handler.per if handler else "", **options)
+            client.store(bodies=bodies, keys=keys, **options)
     except (KeyConflict, InvalidTask) as error:
         if half := len(tasks) // 2:
             yield from _store(client, shared, tasks[:half], handler)

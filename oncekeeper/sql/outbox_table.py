@@ -11,7 +11,16 @@ from typing import TYPE_CHECKING, Any
 from oncekeeper.host.systems import try_lock, unlock
 from oncekeeper.sql.database import Execute, UserDatabase
 from oncekeeper.sql.outbox_look import LOOKED_AT, OutboxRows, first_line
-from oncekeeper.sql.outbox_rows import COLUMNS, DEPENDENT, FLOW, GROUP, StoredRow, needs_order, store_rows
+from oncekeeper.sql.outbox_rows import (
+    COLUMNS,
+    DEPENDENT,
+    FLOW,
+    GROUP,
+    WITH_RULE,
+    StoredRow,
+    needs_order,
+    store_rows,
+)
 
 if TYPE_CHECKING:
     from oncekeeper.client import Client
@@ -39,17 +48,19 @@ def _insert(columns: Sequence[str]) -> str:
 
 _ALL = _names(StoredRow._fields)
 _WANTED = "app IN (:plain, :dependent, :flow, :group) AND (refused IS NULL OR refused LIKE :old)"
+_WITHOUT_RULE = f"(app = :plain OR (app <> :group AND substr(body, 1, {len(WITH_RULE)}) <> :with_rule))"
 _TAKE = f"""
     DELETE FROM {TABLE} WHERE number IN (
       SELECT number FROM (
         SELECT number, sum(size) OVER (ORDER BY number) - size AS before FROM (
-          SELECT number, octet_length(body) AS size FROM {TABLE} WHERE {_WANTED}
+          SELECT number, octet_length(body) AS size FROM {TABLE} WHERE {_WANTED} AND {{}}
           ORDER BY number LIMIT {ROWS} FOR UPDATE SKIP LOCKED) AS free) AS summed
       WHERE before < {BODIES_BYTES})
     RETURNING {_ALL}"""
-_ONLY_MOVER = f"""
+_BEGIN = f"""
     SELECT pg_try_advisory_xact_lock(
-      CAST(CAST(CAST('{TABLE}' AS regclass) AS oid) AS integer), CAST(:app AS integer))"""
+        CAST(CAST(CAST('{TABLE}' AS regclass) AS oid) AS integer), CAST(:app AS integer)),
+      set_config('idle_in_transaction_session_timeout', :silent_ms, true)"""
 _EARLIER = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number < :last AND task_key = ANY(:keys)"
 _PAGE = f"SELECT {_ALL} FROM {TABLE} WHERE {_WANTED} AND number >= :first ORDER BY number LIMIT 50"
 _DROP = f"DELETE FROM {TABLE} WHERE number = :number AND task_key = :task_key"
@@ -83,15 +94,18 @@ class OutboxTable:
         if self.database.dialect == "sqlite":
             return self._move_without_lock(client)
         with self.database.transaction() as execute:
-            execute(f"SET LOCAL idle_in_transaction_session_timeout = {SILENT_S * 1000:.0f}")
-            # A second worker would skip the rows that the first has locked, and could store later ones before them.
-            # The lock ends with the transaction, so after a crash the next worker begins with the same rows.
-            is_alone = any(map(needs_order, self._handlers.values()))
-            if is_alone and not execute(_ONLY_MOVER, {"app": zlib.crc32(self._app.encode()) >> 1})[0][0]:
+            # A second worker skips the rows that the first has locked, and could store later ones before them. So
+            # only the worker with this lock moves rows that have a rule, or whose handler may have one. The lock
+            # ends with the transaction, so after a crash the next worker begins with the same rows.
+            given = {"app": zlib.crc32(self._app.encode()) >> 1, "silent_ms": f"{SILENT_S * 1000:.0f}"}
+            if execute(_BEGIN, given)[0][0]:
+                taken = execute(_TAKE.format("true"), self._wanted)
+            elif any(map(needs_order, self._handlers.values())):
                 return 0
-            rows = [StoredRow(*row) for row in execute(_TAKE, self._wanted)]
-            if rows:
-                earlier = [] if is_alone else self._earlier(execute, rows)
+            else:
+                taken = execute(_TAKE.format(_WITHOUT_RULE), self._wanted | {"with_rule": WITH_RULE})
+            if rows := [StoredRow(*row) for row in taken]:
+                earlier = self._earlier(execute, rows)
                 _keep(execute, rows, store_rows(client, (*earlier, *rows), self._handlers))
         return len(rows)
 

@@ -13,6 +13,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -438,6 +439,7 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
         ("""body = '{"order_id":2},{"order_id":2}'""", "body"),
         (f"""body = '{{"order_id":{"[" * 992}{"]" * 992}}}'""", "body"),
         ("app = 'shop+after'", "after"),
+        ("""app = 'shop+after', body = '{"per":"?","after":[],"if_fails":"","body":{}}'""", "per"),
         ("""app = 'shop+after', body = '{"after":["x"],"if_fails":"","body":{}}'""", "after"),
         ("due_ms = -1", "due_ms"),
         ("due_ms = 1 << 60", "due_ms"),
@@ -445,7 +447,7 @@ def test_a_worker_that_is_suspended_while_it_moves_rows_keeps_them_only_for_a_wh
         ("\"then\" = 'later'", "then"),
         ("traceparent = 'x'", "traceparent"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_a_wrong_row_is_refused_alone(
     shop: Any, tmp_path: Path, oncekeeper_cluster: InMemoryCluster, change: str, field: str
@@ -832,17 +834,25 @@ def test_rows_of_one_value_keep_their_order_and_others_share_their_writes(tmp_pa
     assert [options["per"] for options in client.options] == [deposit.handler.per] * 3
 
 
-def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(postgres: str) -> None:
-    deposit, _ = accounts(f"postgresql+psycopg://{postgres}")
-    moves, second = deposit.app.outbox, Stored()
+@pytest.mark.parametrize("knows_the_handler", [True, False])
+def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(
+    postgres: str, library: None, knows_the_handler: bool
+) -> None:
+    deposit, _ = accounts(place := f"postgresql+psycopg://{postgres}")
+    moves, second = (
+        (deposit.app if knows_the_handler else App(deposit.app.name, outbox=place)).outbox,
+        Stored(),
+    )
+    engine = sa.create_engine(place, poolclass=sa.NullPool)
 
     def commit(number: int) -> None:
-        with moves.engine.begin() as connection:
+        with engine.begin() as connection:
             deposit.submit_in(connection, 1, number)
 
     def be_overtaken_and_fail() -> None:
         commit(2)
-        assert moves.move(second) == 0
+        with ThreadPoolExecutor() as other:  # Django has one connection for each thread
+            assert other.submit(moves.move, second).result() == 0
         raise OSError("no route")
 
     commit(1)
@@ -850,6 +860,7 @@ def test_no_worker_moves_later_rows_of_an_order_while_another_has_earlier_ones(p
         moves.move(Stored(be_overtaken_and_fail))
     assert moves.move(second) == 2
     assert second.bodies == [b'{"account":1,"number":%d}' % number for number in (1, 2)]
+    assert {options["per"] for options in second.options} == {deposit.handler.per}
     moves.engine.dispose()
 
 
