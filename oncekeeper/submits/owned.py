@@ -65,6 +65,7 @@ from oncekeeper.log.port import KeyedLog, ResultLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
+from oncekeeper.submits.value_order import ahead_of
 
 TOGETHER_MAX = 65_536
 """The most tasks that one transaction stores. Nodes write to the same log, and must wait until it has ended."""
@@ -440,7 +441,14 @@ class OwnedTasks:
                 held if asked in open_ones else [each for each in held if each not in open_ones]
             )
 
+    def _keep_order(self, submits: Sequence[Submit]) -> None:
+        """Call it before ``submits`` are stored. They must not overtake earlier tasks of their values that are in
+        the outbox, so those are stored first. The nodes store them again, and each runs once."""
+        if self._in_outbox and (first := ahead_of(batches_of(submits), batches_of(self._in_outbox))):
+            next(iter(self._in_outbox)).client.put_owned(first, None, self.task)
+
     def _store_early(self, submits: Sequence[Submit]) -> None:
+        self._keep_order(submits)
         for some in _by_cluster(submits):
             client = some[0].client
             if client.has_marks:
@@ -557,6 +565,7 @@ class OwnedTasks:
         with self._writing:
             with fork_safety.none_meanwhile():
                 submits = list(self._waiting)
+            self._keep_order(submits)
             # Our own log comes last, because only its mark keeps the handler from running again.
             for some in sorted(_by_cluster(submits), key=lambda some: self._is_home(some[0].client)):
                 client, batches = some[0].client, batches_of(some)

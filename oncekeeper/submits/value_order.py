@@ -1,8 +1,4 @@
-"""Sorts the tasks of one submit by their values, before they get their ids.
-
-A row of the log has consecutive ids, and all its tasks are in one partition. Unsorted, nearly each marked task
-would need a row of its own.
-"""
+"""The order in which tasks with a rule for their value are stored."""
 
 from __future__ import annotations
 
@@ -12,13 +8,18 @@ from typing import TypeVar
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import sort_key, value_keys
 
 T = TypeVar("T")
 
 
 class ValueOrder:
-    """The tasks of one value keep their order. Raises InvalidTask if ``per`` is no rule."""
+    """Sorts the tasks of one submit by their values, before they get their ids. The tasks of one value keep their
+    order. Raises InvalidTask if ``per`` is no rule.
+
+    A row of the log has consecutive ids, and all its tasks are in one partition. Unsorted, nearly each marked task
+    would need a row of its own."""
 
     def __init__(self, per: str, handler: str, bodies: Sequence[bytes]) -> None:
         if (rule := parse_rule(per)) is None:
@@ -36,3 +37,19 @@ class ValueOrder:
         for at, task_id in zip(self._positions, ids, strict=True):
             given[at] = task_id
         return ids_of(given)
+
+
+def ahead_of(later: Sequence[TaskBatch], earlier: Sequence[TaskBatch]) -> list[TaskBatch]:
+    """Returns those of the earlier tasks that one of the later tasks must not overtake, in their order."""
+    values = {key for batch in later for key in _ordered_values(batch)}
+    return [
+        batch.part(at, 1)
+        for batch in (earlier if values else ())
+        for at, key in enumerate(_ordered_values(batch))
+        if key in values
+    ]
+
+
+def _ordered_values(batch: TaskBatch) -> list[bytes]:
+    rule = parse_rule(batch.per)
+    return value_keys(rule, batch.handler, batch.bodies) if rule is not None and rule.keeps_order else []

@@ -313,3 +313,38 @@ def test_the_error_of_a_check_after_a_handler_raised_is_logged(
     assert [line for line in caplog.messages if "check raised" in line] == [
         "its check raised, so it is not known whether the effect is committed: LookupError: no such booking"
     ]
+
+
+@pytest.mark.parametrize("has_outbox", [True])
+@pytest.mark.parametrize("fails", [False, True])
+def test_what_a_handler_submits_after_its_commit_does_not_overtake_its_rows_in_the_outbox(
+    shop: Shop, oncekeeper_cluster: InMemoryCluster, fails: bool
+) -> None:
+    ran = []
+
+    @shop.app.task(per="account", ordered=True)
+    def post(account: int, step: str) -> None:
+        ran.append((account, step))
+
+    @shop.app.task(per="account", debounce=1)
+    def show(account: int, step: str) -> None:
+        ran.append(("shown", step))
+
+    @shop.app.task(on_doubt=checks.sql(shop.engine))
+    def opens() -> None:
+        with shop.engine.begin() as connection:
+            connection.execute(sa.insert(Booking).values(name="opens"))
+            post.submit_many([(1, "first"), (2, "other"), (1, "second")])
+            show.submit(1, "old")
+        post.submit(1, "third")
+        show.submit(1, "new")
+        if fails:
+            raise Again
+
+    opens.submit()
+    oncekeeper_cluster.run_until_idle()
+    assert sorted(ran, key=lambda each: str(each[0])) == [
+        *((1, step) for step in ("first", "second", "third")),
+        (2, "other"),
+        ("shown", "new"),
+    ]
