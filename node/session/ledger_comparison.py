@@ -56,7 +56,8 @@ class LedgerComparison:
         if self._differing() and agreeing < self._majority:
             # The others had enough time to answer. Nobody can know which ledger is right, so no node may go on.
             self._stop()
-        self._index, self._ours = ledger.applied_index, ledger.checksum()
+        self._ours = ledger.checksum()
+        self._index = ledger.applied_index if self._ours else 0
         self._said = {self._node: self._ours}
 
     def restored(self) -> None:

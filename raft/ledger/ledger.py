@@ -21,6 +21,8 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import commands as c
@@ -48,12 +50,19 @@ from oncekeeper.raft.ledger.state import (
     Session,
 )
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 from oncekeeper.raft.ledger.values import admit, forget_leads
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]
 
 DIGEST_BYTES = 16
+_CHECKED = (
+    "({}, {}, {}, {}, {}, Counts(executed={executed}, claimed={claimed}, suspect={suspect}, held={held}, "
+    "dead={dead}, cancelled={cancelled}, retrying={retrying}, allocated={allocated}, merged={merged}, "
+    "spared={spared}))"
+)
+"""What the checksum of a large state covers. Nodes of different releases compare it, so it must not change."""
 CHECKSUM_ITEMS_MAX = 4000
 CONTAINER_ITEMS = 32  # a container of range ids may take as long as so many other items
 
@@ -230,7 +239,8 @@ class Ledger(LedgerReads):
     def checksum(self) -> bytes:
         """Returns a digest that takes some milliseconds at most.
 
-        For a large state it covers only numbers, such as the index and the counts, and not the ids."""
+        For a large state it covers only numbers, such as the index and the counts, and not the ids. It is empty if
+        there is none."""
         state = self._state
         items = state.states.unended.runs + state.states.failed.entries + state.executed.keyed_count
         items += state.tokens.spans + len(state.leases)
@@ -239,15 +249,11 @@ class Ledger(LedgerReads):
             items += state.executed.range_containers * CONTAINER_ITEMS
         if items <= CHECKSUM_ITEMS_MAX:
             return self.digest()
-        numbers = (
-            state.version,
-            state.index,
-            state.now_ms,
-            state.next_id,
-            state.last_session,
-            state.counts(),
-        )
-        return hashlib.blake2b(repr(numbers).encode(), digest_size=DIGEST_BYTES).digest()
+        if state.version < VALUES_SINCE:
+            return b""  # releases 0.1.1 and 0.2.0 compute it differently, and nodes of either may compare it
+        numbers = state.version, state.index, state.now_ms, state.next_id, state.last_session
+        text = _CHECKED.format(*numbers, **msgspec.structs.asdict(state.counts()))
+        return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
     def check_invariants(self) -> None:
         """Raises LedgerCorrupt if the state contradicts itself. Slow, because it reads everything: for tests."""

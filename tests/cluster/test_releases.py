@@ -81,6 +81,12 @@ class Shop(Installation):
     def each(self, field: str) -> list[object]:
         return [row.get(field) for row in self.ask("nodes")["nodes"]]
 
+    def has_cpu_worker(self, node: str) -> bool:
+        since_its_start = (
+            (self.data / "nodes" / node / "node.log").read_text().rpartition(f"node {node}, pid")[2]
+        )
+        return "started (cpu)" in since_its_start
+
     def kill(self, node: str) -> None:
         killed = self.pid(node)
         os.kill(killed, signal.SIGKILL)
@@ -195,6 +201,8 @@ def test_a_former_release_takes_over_again_what_the_new_one_has_left(shop: Shop,
     shop.says("cluster", "upgrade")
     shop.start_program("new")
     shop.kill("n1")
+    # A node cannot start a worker from the files of a former release. Then the page says to restart all at once.
+    eventually("each node has started its workers", lambda: all(map(shop.has_cpu_worker, ("n1", "n2", "n3"))))
 
     shop.change_to(release)
     shop.says("cluster", "restart")

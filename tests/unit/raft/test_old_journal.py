@@ -33,6 +33,12 @@ OF_LEDGER_6 = {
     "f5bdbb83-in-postgresql": "926e6413bea8569fed1ba60638926e66",
 }
 """The digest at the end of each archive's journal, as commit f5bdbb83 computed it."""
+AS_IF_LARGE = {
+    "f5bdbb83": "5e3282f9378cb13e80a514ddbd7696f7",
+    "f5bdbb83-in-kafka": "03ff8d6448943a2d05b53bd8fecda9d4",
+    "f5bdbb83-in-postgresql": "a96c08131be89e582bd5bd936011f4c5",
+}
+"""The checksum that this commit computed there, with CHECKSUM_ITEMS_MAX = 0."""
 
 
 @pytest.mark.parametrize("node", AT_THE_END)
@@ -48,7 +54,7 @@ def test_an_old_journal_replays_to_the_same_digests(tmp_path: Path, node: str) -
 
 @pytest.mark.parametrize("archive", OF_LEDGER_6)
 def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
-    tmp_path: Path, archive: str
+    tmp_path: Path, archive: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.unpack_archive(OLD_DATA.with_name(f"written-by-{archive}.tar.xz"), tmp_path)
     cluster = json.loads((tmp_path / "oncekeeper-data/cluster.json").read_text())
@@ -65,3 +71,5 @@ def test_the_snapshot_and_the_journal_of_release_0_2_give_the_same_digest(
     finally:
         journal._destroy()
     assert (ledger.version, ledger.digest().hex()) == (6, OF_LEDGER_6[archive])
+    monkeypatch.setattr("oncekeeper.raft.ledger.ledger.CHECKSUM_ITEMS_MAX", 0)
+    assert ledger.checksum().hex() == AS_IF_LARGE[archive]

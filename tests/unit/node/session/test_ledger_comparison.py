@@ -60,6 +60,16 @@ def test_equal_ledgers_are_found_equal() -> None:
     assert all(driver.ledger.heard[1].checked > 0 for driver in replicas.drivers.values())
 
 
+@pytest.mark.parametrize(("version", "is_compared"), [(5, False), (6, True)])
+def test_a_large_ledger_is_compared_only_where_all_releases_agree_on_how(monkeypatch, version, is_compared):
+    monkeypatch.setattr("oncekeeper.raft.ledger.ledger.CHECKSUM_ITEMS_MAX", -1)
+    replicas = Replicas()
+    for driver in replicas.drivers.values():
+        driver.raise_version(version)
+    replicas.pass_ms(EVERY_MS)
+    assert bool(replicas.comparisons["n1"].heartbeat(1).checked) == is_compared
+
+
 def test_the_node_with_another_ledger_than_the_majority_stops_and_the_others_name_it() -> None:
     replicas = Replicas()
     replicas.drift("n3")
