@@ -19,7 +19,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.free_ports import free_ports
-from oncekeeper.node.cluster.locks import signal_holder
+from oncekeeper.node.cluster.locks import is_held, signal_holder
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 
@@ -164,6 +164,7 @@ def test_after_the_loss_of_all_machines_a_backup_of_one_begins_alone_and_others_
         lost = open_cluster(folder / machine)
         for lock in (lost.supervisor_lock, lost.node_lock(f"n{machine[1]}")):
             signal_holder(lock, signal.SIGKILL)
+            eventually("it has ended", lambda lock=lock: not is_held(lock))
         shutil.rmtree(lost.dir)
         if machine == "m1":
             with pytest.raises(AssertionError, match=r"n2 still runs at 127\.0\.0\.23"):

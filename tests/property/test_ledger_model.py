@@ -94,14 +94,14 @@ PLANTED = [
     ("a new incarnation leaves the old session", ledger_sessions, "incarnation < command.incarnation", "session < 0"),
     ("a new timekeeper counts twice", ledger_sessions, "if takes_over:", "if False:"),
     ("a step of time is not capped", ledger_sessions, "min(command.elapsed_ms, state", "max(command.elapsed_ms, state"),
-    ("sessions never lapse", ledger_sessions, "if session.expires_ms <= state.now_ms:", "if False:"),
+    ("sessions never lapse", ledger_absences, "if holder.expires_ms <= state.now_ms]", "if False]"),
     ("a heartbeat does not renew", ledger_sessions, "state.now_ms + session.timeout_ms", "session.expires_ms"),
     ("a cancel forgets the fence", ledger_registry, "Cancelled(value.fence,", "Cancelled(0,"),
     ("a dead id is cancelled", ledger_registry, "elif isinstance(value, Waiting):", "elif isinstance(value, Waiting | Dead):"),
     ("a suspect is revived", ledger_registry, "isinstance(value, Dead | Cancelled)", "isinstance(value, Dead | Cancelled | Suspect)"),
     ("ids are allocated twice", ledger_registry, "start + command.count\n", "start + command.count - 1\n"),
-    ("a time fires twice", ledger_schedules, "at_ms <= max(known.fired_ms, known.since_ms)", "at_ms <= known.since_ms"),
-    ("what was due in a pause fires", ledger_schedules, "at_ms <= max(known.fired_ms, known.since_ms)", "at_ms <= known.fired_ms"),
+    ("a time fires twice", ledger_schedules, "at_ms <= last_ms", "at_ms <= known.since_ms"),
+    ("what was due in a pause fires", ledger_schedules, "at_ms <= last_ms", "at_ms <= known.fired_ms"),
     ("a paused schedule fires", ledger_schedules, "known.paused or known.revision", "known.revision"),
     ("an earlier revision fires", ledger_schedules, "known.revision != command.revision", "False"),
     ("what passes is laid down", ledger_schedules, "if runs:", "if True:"),
@@ -171,6 +171,11 @@ def test_a_planted_bug_in_the_rules_for_values_is_seen(
     with pytest.raises((AssertionError, LedgerCorrupt, KeyError)):  # noqa: PT012 - any of the seeds may show it
         for seed in range(200):
             run_with_values(seed, twin="snapshot" in bug)
+
+
+def test_every_planted_bug_still_fits_the_code() -> None:
+    bugs = (*PLANTED, *PLANTED_IN_VALUES)
+    assert [bug for bug, module, right, _ in bugs if right not in inspect.getsource(module)] == []
 
 
 def plant(module: ModuleType, right: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
