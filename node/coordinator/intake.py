@@ -238,7 +238,8 @@ class Intake:
             return
         # A task with a place has its wait behind it. If it waited again for a task that somebody has retried, that
         # one could be waiting for the place.
-        for part, has_place in divided(piece, self._ledger.values.have_lined_up(piece.ids)):
+        lined_up = self._ledger.values.have_lined_up(piece.ids, bool(piece.batch.per))
+        for part, has_place in divided(piece, lined_up):
             if has_place or not self._waits_for_tasks(part):
                 self._line_up_for_value(part)
 

@@ -158,12 +158,13 @@ class ValueTable:
                 allowed.append(True)
         return in_spans(allowed)
 
-    def have_lined_up(self, ids: Ids) -> list[tuple[int, bool]]:
+    def have_lined_up(self, ids: Ids, is_marked: bool) -> list[tuple[int, bool]]:
         """Returns (count, whether they surely have a place that they got in their line) for these ids.
-        The places that a recovery gives to parked tasks have the offset 0."""
+        A recovery gives places at offset 0, and only to tasks whose message has a rule (``is_marked``)."""
         if not self.places:
             return [(len(ids), False)]
-        return in_spans([place is not None and place.offset > 0 for place in map(self.places.get, ids)])
+        first = 1 if is_marked else 0
+        return in_spans([place is not None and place.offset >= first for place in map(self.places.get, ids)])
 
     def of(self, ids: Ids) -> Iterator[ValuePlace]:
         return filter(None, map(self.places.get, ids))

@@ -368,3 +368,17 @@ def test_a_backlog_of_many_values_is_read_in_small_steps_up_to_its_end(monkeypat
     world.put("app.book", list(range(400)))
     world.check_end()
     assert (max(reads), len(world.effects)) == (8, 400)
+
+
+@pytest.mark.parametrize("per", [ORDERED.text, ""], ids=["marked", "unmarked"])
+def test_only_a_place_that_no_recovery_can_have_given_ends_the_wait_for_earlier_tasks(monkeypatch, per):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    (answer,) = world.propose((AllocateIds(2),))
+    never_stored, ids = Ids(((answer.start, 1),)), Ids(((answer.start + 1, 1),))
+    bodies = (b'{"account":7}',)
+    world.propose((Admit(ids, "app.book", ORDERED, value_keys(ORDERED, "app.book", bodies)[0], 0, (0,)),))
+    world.log.append([TaskBatch(handler="app.book", ids=ids, bodies=bodies, after=never_stored, per=per)])
+    world.read()
+    world.work(5)
+    assert [task_id for task_id, _ in world.started] == ([] if per else [*ids])
