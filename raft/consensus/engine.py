@@ -115,7 +115,7 @@ class Engine(Elections):
             self._SyncObj__lastResponseTime.pop(node, None)
             del self._nodes[peer]
         self._end_transfer(node)
-        for table in (self._learners, self._told, self._reset, self._awaited):
+        for table in (self._learners, self._is_learning, self._told, self._reset, self._awaited):
             table.pop(node, None)
         if node == self.leader:
             self._heard = float("-inf")
@@ -210,7 +210,8 @@ class Engine(Elections):
         if self.clock() - self._SyncObj__lastResponseTime.get(node, 0.0) > self.timings.fallback_ms / 1000:
             return False  # it hangs, although its link is open
         held = self._SyncObj__raftMatchIndex.get(node, 0)
-        return node not in self._learners and self.last_index - held < CAUGHT_UP_ENTRIES and held > 0
+        # Also as the second voter it needs its proof first. With a third one, its answers would count no more.
+        return not self._is_learning.get(node) and self.last_index - held < CAUGHT_UP_ENTRIES and held > 0
 
     # --- messages -----------------------------------------------------------------------------------------------
 

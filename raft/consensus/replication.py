@@ -224,6 +224,7 @@ class Replication(SnapshotTransfer):
         else:
             self._economy.patient.discard(node)
         matched, following = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
+        self._is_learning[node] = m.learning
         if m.learning and not self.is_pair():
             # This peer lost its journal, and may have forgotten what it acknowledged to a later leader. So its
             # answers do not count for a commit, nor for the majority that a leader needs to stay in office.

@@ -115,7 +115,7 @@ def test_a_sync_that_outlasts_its_term_neither_acknowledges_nor_commits_the_entr
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(15), pytest.param(range(15, 1000), marks=pytest.mark.nightly)], ids=str
+    "seeds", [range(15), [830], pytest.param(range(15, 1000), marks=pytest.mark.nightly)], ids=str
 )
 def test_all_agree_after_a_storm_on_slow_disks(seeds: range):
     for seed in seeds:
