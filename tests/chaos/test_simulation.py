@@ -235,6 +235,8 @@ HARMLESS = {
     "submits.owned._warn_if_late",
     "submits.owned.outliving",
     "worker.results.has_returned",
+    # It finds the versions of libraries once in a process, to refuse old ones.
+    "host.libraries._installed",
     # The random text only tells one mark from another.
     "submits.owned_records.mark_of",
 }

@@ -269,7 +269,7 @@ PLANTS = (
     Plant(
         "links-ignored",
         "a task does not wait for the tasks before it",
-        edit(Intake, "line_up", "if piece.batch.after and", "if False and"),
+        edit(Intake, "line_up", "if not piece.batch.after:", "if True:"),
         {"dependents": True},
     ),
     Plant(

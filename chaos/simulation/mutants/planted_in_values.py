@@ -96,7 +96,7 @@ _IN_COORDINATOR = (
     _plant(
         "rule-only-from-the-mark",
         "a node ignores its handler's rule if the message has no mark",
-        edit(Lanes, "rule_of", "piece.batch.per if info is None else info.per", "piece.batch.per"),
+        edit(Lanes, "rule_of", '"" if info is None else info.per', '""'),
     ),
     _plant(
         "claim-without-its-place",
