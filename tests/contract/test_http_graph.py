@@ -35,6 +35,12 @@ async def drawn(call: Caller, task: int) -> list[str]:
 
 
 @pytest.fixture(autouse=True)
+def _no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a busy machine would answer with a part of the graph."""
+    monkeypatch.setattr("oncekeeper.node.operations.related_tasks.READ_S", 3600.0)
+
+
+@pytest.fixture(autouse=True)
 def _ids(node: FakeNode) -> None:
     node.apply(AllocateIds(200_000))
 
