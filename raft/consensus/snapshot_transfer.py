@@ -99,9 +99,8 @@ class SnapshotTransfer(Memberships):
     def __init__(self, ports: Ports) -> None:
         self.snapshot_index = 1
         self._outgoing: dict[Node, Outgoing] = {}
-        self._is_learning: dict[
-            Node, bool
-        ] = {}  # by each peer's last answer; of two voters, it is no learner
+        self._is_learning: dict[Node, bool] = {}
+        """Whether each peer has last said that it is rejoining. Unlike ``_learners``, also with two voters."""
         self._learners: dict[Node, int] = {}
         """Match index of each peer that is still rejoining. Its acknowledgements do not count towards a commit."""
         self._incoming: Incoming | None = None

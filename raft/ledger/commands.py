@@ -210,9 +210,8 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     partition: int
     offsets: tuple[int, ...]
     times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
-    parents: tuple[
-        TaskId, ...
-    ] = ()  # none, or for each task the one whose handler submitted it, or 0. Version 7
+    parents: tuple[TaskId, ...] = ()
+    """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
