@@ -139,6 +139,9 @@ class Elections(Replication):
         # We grant the pre-vote, so we restart our own election timer. Otherwise both nodes become candidates and
         # split the vote.
         self.election_deadline = max(self.election_deadline, self._fresh_deadline())
+        # If we have asked already, the two requests have crossed. Both nodes see that, and the same one gives way.
+        if (m.last_term, m.last_index, node.id) > (self.last_term, self.last_index, self.node_id):
+            self._prevote_term = 0
         self.send(node, PreVote(m.term))
 
     def _on_prevote(self, node: Node, m: PreVote) -> None:

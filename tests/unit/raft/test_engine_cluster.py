@@ -61,6 +61,18 @@ def test_when_the_link_to_the_leader_breaks_another_leads_well_before_the_electi
     assert net.leaders() != [leader]
 
 
+def test_two_followers_that_ask_at_the_same_moment_do_not_split_the_vote():
+    net = Net()
+    leader = net.elect()
+    term, at = net[leader].engine.term, net.clock.now
+    net.crash(leader)
+    for name in set(net.voters) - {leader}:
+        net[name].engine.election_deadline = at + 0.01
+    net.run(2, lambda: net.leaders())
+    assert net.clock.now - at < net.timings.election_ms_min / 1000
+    assert net[net.leaders()[0]].engine.term == term + 1
+
+
 def test_a_follower_cut_from_the_leader_alone_changes_no_term_and_costs_no_leader():
     net = Net()
     leader = net.elect()
