@@ -1,18 +1,20 @@
-"""Kills the leader again and again, and measures from outside how long it takes until tasks are claimed again.
+"""Kills nodes again and again, and measures from outside how long it takes until tasks are claimed again.
 
-Two times are measured from the kill on:
+Two times are measured from the leader's kill on:
 
 - *claims*: until a task starts that was submitted after the kill. Tasks are submitted steadily, before, during and
   after the kill. Such a task was claimed after the kill, and no claim is granted without a leader.
 - *command*: until one of the two other nodes gives out ids. Both are asked all the time. The first answer proves
   that a majority has stored a command.
+
+After a follower's kill, only the tasks of its partitions wait. So the time is that of the slowest task which was
+submitted right after the kill.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from itertools import count
 
 from oncekeeper import Client
 from oncekeeper.chaos.bench import app as bench_app
@@ -27,6 +29,7 @@ from oncekeeper.node.cluster.config import Address
 TRICKLE_S = 0.005
 STEADY_S = 0.3  # how long the cluster runs undisturbed before the next kill
 RECOVER_S_MAX = 30.0
+WATCHED_TASKS = 40  # after a follower's kill; enough to reach each partition
 
 
 class Trickle:
@@ -36,6 +39,7 @@ class Trickle:
         self._client = Client(nodes.cluster.dir)
         # Get all ids now. Otherwise the client would later wait for ids from a dead leader.
         self._client._ids.take(60_000)
+        self.next_number = 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="trickle")
         self._former = bench_app.app.use(self._client)
@@ -52,37 +56,60 @@ class Trickle:
 
     def _run(self) -> None:
         due = time.monotonic()
-        for number in count():
+        while True:
             due = max(due + TRICKLE_S, time.monotonic())
             if self._stop.wait(due - time.monotonic()):
                 return
-            bench_app.start_io.submit(number, time.monotonic_ns())
+            bench_app.start_io.submit(self.next_number, time.monotonic_ns())
+            self.next_number += 1
 
 
 def failover(plan: BenchPlan, nodes: BenchNodes) -> list[BenchRow]:
-    claims_s, command_s = [], []
-    with Trickle(nodes):
+    claims_s, command_s, takeover_s = [], [], []
+    with Trickle(nodes) as trickle:
         for _ in range(plan.kills):
-            nodes.ready()
-            time.sleep(STEADY_S)
-            leader = next(row["node"] for row in nodes.rows() if row.get("role") == "leader")
+            leader = _steady(nodes, "leader")
             claims, command = _kill(nodes, leader)
             claims_s.append(claims)
             command_s.append(command)
             nodes.start_node(leader)
-    p50, worst = percentile(claims_s, 0.5), max(claims_s)
+        for _ in range(plan.kills):
+            follower = _steady(nodes, "follower")
+            takeover_s.append(_kill_follower(nodes, follower, trickle))
+            nodes.start_node(follower)
     return [
-        BenchRow(
-            f"leader kill -9 → a task claimed after it starts, {plan.kills} kills",
-            f"p50 {p50:.3f} s, max {worst:.3f} s",
-            {"s": rounded(claims_s), **spread(claims_s)},
-        ),
-        BenchRow(
-            f"leader kill -9 → the next ledger command is accepted, {plan.kills} kills",
-            f"p50 {percentile(command_s, 0.5):.3f} s, max {max(command_s):.3f} s",
-            {"s": rounded(command_s), **spread(command_s)},
-        ),
+        _row("leader kill -9 → a task claimed after it starts", claims_s),
+        _row("leader kill -9 → the next ledger command is accepted", command_s),
+        _row("follower kill -9 → the tasks of its partitions start", takeover_s),
     ]
+
+
+def _row(what: str, seconds: list[float]) -> BenchRow:
+    return BenchRow(
+        f"{what}, {len(seconds)} kills",
+        f"p50 {percentile(seconds, 0.5):.3f} s, max {max(seconds):.3f} s",
+        {"s": rounded(seconds), **spread(seconds)},
+    )
+
+
+def _steady(nodes: BenchNodes, role: str) -> str:
+    """Waits until the cluster runs undisturbed. Returns a node with this role."""
+    nodes.ready()
+    time.sleep(STEADY_S)
+    return str(next(row["node"] for row in nodes.rows() if row.get("role") == role))
+
+
+def _kill_follower(nodes: BenchNodes, follower: str, trickle: Trickle) -> float:
+    before, killed_ns = starts_so_far(), time.monotonic_ns()
+    nodes.kill(follower)
+    watched = range(trickle.next_number + 1, trickle.next_number + 1 + WATCHED_TASKS)
+
+    def last_start() -> int:
+        started = {number: at_ns for number, _, at_ns in starts(before) if number in watched}
+        return max(started.values()) if len(started) == len(watched) else 0
+
+    last_ns = eventually("all tasks start after a follower's end", last_start, RECOVER_S_MAX, pause_s=0.05)
+    return (last_ns - killed_ns) / 1e9
 
 
 def _kill(nodes: BenchNodes, leader: str) -> tuple[float, float]:

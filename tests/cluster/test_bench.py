@@ -19,7 +19,7 @@ def test_every_figure_has_its_samples_and_every_task_took_effect_once(tmp_path):
     assert all(set(row) == {"group", "what", "reach", "measured", "met", "samples"} for row in found["rows"])
     assert {(row["reach"], row["met"]) for row in found["rows"]} == {("", None)}
     rows = {group: [row["samples"] for row in found["rows"] if row["group"] == group] for group in groups}
-    assert [len(samples) for samples in rows.values()] == [4, 2, 2, 3, 2]
+    assert [len(samples) for samples in rows.values()] == [4, 2, 2, 3, 3]
     plan = found["plan"]
     for samples, tasks in zip(rows["tasks"], (2000, 2000, 1000, 1000), strict=True):
         (only_round,) = samples["rounds"]
