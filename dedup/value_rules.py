@@ -65,6 +65,11 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
         """How many tasks of one value may run at the same time; 0: any number."""
         return 1 if self.keeps_order else self.concurrency
 
+    def is_like(self, other: ValueRule) -> bool:
+        """Whether the rules have the same values and promises, and differ at most in numbers and ``if_dead``."""
+        kinds = [(rule.per, rule.ordered, rule.unique, bool(rule.debounce_ms)) for rule in (self, other)]
+        return kinds[0] == kinds[1]
+
     @property
     def problem(self) -> str:
         """What is wrong with the rule; "" if nothing is."""

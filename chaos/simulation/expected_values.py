@@ -3,8 +3,9 @@
 It knows nothing of lines and places, and takes each task's value from the client, not from the product's keys.
 
 - Limits (invariant 16). No value has more running tasks, or more starts in a window, than its rule allows.
-- Order (20). If a task was acknowledged before another was submitted, it does not start after the other. Nothing
-  starts between two attempts of a task, or while a dead letter holds back the value.
+- Order (20). If a task was acknowledged before another was submitted, it starts first, unless it was still waiting
+  for its time or for other tasks when the other could start. Nothing starts between two attempts of a task, or
+  while a dead letter holds back the value.
 - Merges (21). If a submit counts as executed, then a run of its value has begun after the submit, and taken effect.
   With ``unique="unfinished"`` the run may be older, if its task had not ended before the submit. With ``debounce``
   the run has arguments that are not older, and has not begun too early, and no run with older arguments follows.
@@ -17,7 +18,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from oncekeeper.chaos.invariants.task_life import TERMINAL, LifeStage
 from oncekeeper.chaos.recording import events as h
@@ -31,9 +32,17 @@ ORDER: Final = 20
 MERGES: Final = 21
 
 
+class Moment(NamedTuple):
+    """An event of the run, and what the slowest and the fastest clock showed then."""
+
+    number: int
+    slowest_ms: int
+    latest_ms: int
+
+
 @dataclass(eq=False)
 class ValueTask:
-    """A submitted task. ``called``, ``acknowledged`` and the like are moments: they count the events of the run."""
+    """A submitted task. ``acknowledged``, ``starts`` and the like are numbers of moments."""
 
     id: TaskId
     batch: TaskBatch
@@ -41,7 +50,7 @@ class ValueTask:
     line: str
     """The value, with its order or handler."""
     scopes: tuple[str, ...]
-    called: int
+    called: Moment
     position: int  # in its batch
     earliest_ms: int  # with ``latest_ms``: what a node may take as the time of the submit
     latest_ms: float = math.inf
@@ -54,19 +63,17 @@ class ValueTask:
     stands_alone: bool = False
     """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
     has_left_line: bool = False
+    ended: Moment | None = None  # for the first time
+    was_revived: bool = False
+    was_rescheduled: bool = False
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether it joined its line with its submit, and has never left it."""
-        batch = self.batch
-        return bool(batch.per) and not (batch.due_ms or batch.after or self.has_left_line)
-
-    def precedes(self, other: ValueTask) -> bool:
-        if not (self.is_plain and other.batch.per) or other.has_left_line:
+    def was_submitted_before(self, other: ValueTask) -> bool:
+        """A retry by a person, and the end of a delay with ``then="enqueue"``, count as a later submit."""
+        if not (self.batch.per and other.batch.per) or self.has_left_line or self.batch.then:
             return False
-        return (
-            self.position < other.position if self.batch is other.batch else self.acknowledged < other.called
-        )
+        if self.batch is other.batch:
+            return self.position < other.position
+        return self.acknowledged < other.called.number
 
 
 class ExpectedValues:
@@ -92,6 +99,28 @@ class ExpectedValues:
         life = self._judge.lives.get(task.id)
         return LifeStage.NEW if life is None else life.state
 
+    def _now(self) -> Moment:
+        return Moment(next(self._moments), self._slowest_ms(), self._latest_ms())
+
+    def precedes(self, task: ValueTask, other: ValueTask) -> bool:
+        """Whether the task was submitted first, and its wait was surely over when the other could start."""
+        if not task.was_submitted_before(other):
+            return False
+        ready = max(filter(None, (other.called, *(self.tasks[each].ended for each in other.batch.after))))
+        is_steady = bool(self._slowest_ms())
+        due_ms = other.batch.due_ms if is_steady and not other.was_rescheduled else 0
+        if task.batch.due_ms and (
+            task.was_rescheduled or not is_steady or task.batch.due_ms > max(ready.slowest_ms, due_ms)
+        ):
+            return False
+        return all(
+            self.state(each) in TERMINAL
+            and each.ended
+            and not each.was_revived
+            and (each.ended <= ready or each.ended.latest_ms < due_ms)
+            for each in map(self.tasks.__getitem__, task.batch.after)
+        )
+
     def holds_back(self, task: ValueTask) -> bool:
         """Whether the task is a dead letter for which the other tasks of its value must wait."""
         return bool(task.rule.ordered) and task.rule.if_dead == "wait" and self.state(task) is LifeStage.DEAD
@@ -99,7 +128,7 @@ class ExpectedValues:
     # --- clients ------------------------------------------------------------------------------------------------
 
     def submitting(self, batch: TaskBatch, rule: ValueRule, values: Sequence[int]) -> None:
-        called, earliest_ms = next(self._moments), min(batch.submitted_ms, self._slowest_ms())
+        called, earliest_ms = self._now(), min(batch.submitted_ms, self._slowest_ms())
         for position, (task_id, value) in enumerate(zip(batch.ids, values, strict=True)):
             line, rated = f"{rule.ordered or batch.handler} {value}", f"value {value} of {batch.handler}"
             self._limits.add(line, concurrency=1 if rule.ordered or rule.debounce_ms else rule.concurrency)
@@ -159,13 +188,13 @@ class ExpectedValues:
 
     def _check_order(self, task: ValueTask, started: list[ValueTask]) -> None:
         for other in started:
-            if task.precedes(other):
+            if self.precedes(task, other):
                 self._violated(ORDER, task, "starts after {}, which was submitted later", other)
             elif task.has_turn and other.starts[-1] > task.starts[-1]:
                 self._violated(ORDER, task, "starts again, and {} has started in between", other)
             elif self.holds_back(other):
                 self._violated(ORDER, task, "starts, although {} is a dead letter that holds it back", other)
-            elif other.precedes(task):
+            elif self.precedes(other, task):
                 self._judge.reached.add(f"in order after one that is {self.state(other).value}")
 
     def _check_is_alone(self, task: ValueTask, started: list[ValueTask]) -> None:
@@ -186,9 +215,12 @@ class ExpectedValues:
     def _on(self, decision: h.Decision) -> None:
         if (task := self.tasks.get(decision.id)) is None:
             return
-        task.decided = next(self._moments)
+        now = self._now()
+        task.decided = now.number
+        if self.state(task) not in TERMINAL and not task.was_revived:
+            task.ended = now  # the last such decision is the one that ends it
         if isinstance(decision, h.Revived) and self.state(task) in TERMINAL:
-            task.stands_alone = True
+            task.stands_alone = task.was_revived = True
             if not self.holds_back(task):
                 task.has_left_line, task.has_turn = True, False
         elif isinstance(decision, h.Merged):
@@ -202,9 +234,11 @@ class ExpectedValues:
             self._violated(MERGES, task, "is executed without a run, and its handler merges nothing")
         elif rule.unique == "unfinished":
             # A task ends when its handle says so, which is some time after its handler has returned.
-            if not any(each.decided > task.called or self.state(each) not in TERMINAL for each in runs):
+            if not any(
+                each.decided > task.called.number or self.state(each) not in TERMINAL for each in runs
+            ):
                 self._violated(MERGES, task, "is executed, and all runs had ended before its submit")
-        elif not (later := [each for each in runs if each.effective_start > task.called]):
+        elif not (later := [each for each in runs if each.effective_start > task.called.number]):
             self._violated(MERGES, task, "is executed, and no run has begun after its submit", *runs[-1:])
         elif rule.debounce_ms and all(self._is_older(each, task) for each in later):
             self._violated(MERGES, task, "is executed by {}, whose arguments are older", later[-1])
@@ -212,10 +246,10 @@ class ExpectedValues:
 
     def _is_older(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether ``task`` surely has older arguments. Without marks, only the times of the submits tell that."""
+        if task.batch.per and other.batch.per:
+            return self.precedes(task, other)
         if task.batch.due_ms or task.batch.after or other.batch.due_ms or other.batch.after:
             return False
-        if task.batch.per and other.batch.per:
-            return task.precedes(other)
         return task.latest_ms < other.earliest_ms and bool(self._slowest_ms())
 
     def check_places(self, node: str, holders: Iterable[TaskId]) -> None:

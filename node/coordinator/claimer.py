@@ -66,7 +66,7 @@ class Claimer:
     @property
     def _has_business(self) -> bool:
         """Whether there may be anything to propose. After most events there is not, and ``_propose`` is slow."""
-        if self._lanes.counts or self._closings or self._learned:
+        if self._lanes.counts or self._closings or self._learned or self._state.holders.changes:
             return True
         if self._state.lines and self._state.admissions.has_business:
             return True
@@ -145,7 +145,7 @@ class Claimer:
             declared = self._gate.declarations()
             ticket.declares = len(declared)
             commands += declared
-            commands += self._learned  # the answers do not matter
+            commands += *self._learned, *self._state.holders.changes.take()  # the answers do not matter
             self._learned = []
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms

@@ -108,6 +108,8 @@ class Coordinator:
                 intake.know(event)
             case m.WasParked(ticket):
                 self._dispatcher.parked(ticket)
+            case m.Confirmed(ticket) if ticket in self._reading.unconfirmed:
+                self._reading.lines_loaded(self._reading.unconfirmed.pop(ticket))
             case m.Confirmed(ticket):
                 intake.confirmed(ticket)
             case (
@@ -190,6 +192,9 @@ class Coordinator:
         if state.delays is not None:
             times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
             times.append(state.dependents.next_look_ms())
+        times.append(state.holders.next_look_ms())
+        if state.lines:
+            times.append(state.line_loads.next_look_ms())
         return min([time for time in times if time is not None], default=None)
 
     def owns_any(self, partitions: frozenset[int]) -> bool:

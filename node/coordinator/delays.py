@@ -8,9 +8,10 @@ the message alone decides whether a task goes to the store (``is_kept``), and ev
 however soon it is due. The store keeps a row that it has already, and the row alone says when the task is due.
 Otherwise a rescheduled task would run by the time in its message.
 
-A task that is due soon after it was submitted waits in memory. When its time has come, it is looked up in the store
-(``look_up``): it has a row there only if somebody rescheduled it, and then the row says when it is due. A piece
-that could not run yet is looked up or fetched again before it runs (``again``), for the same reason.
+A task that is due soon after it was submitted waits in memory, unless it has an order. When its time has come, it
+is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it, and then the row says
+when it is due. A piece that could not run yet is looked up or fetched again before it runs (``again``), for the
+same reason.
 
 Tasks of a paused queue are handed on, too, until the queue is resumed (``until_resumed``). In memory they would
 take the room of other tasks, and the position of their partition could not move for as long as the pause lasts.
@@ -36,6 +37,7 @@ from oncekeeper.log.delay_port import (
     LogPosition,
     fetch_page,
     has_no_time,
+    has_order,
     waits_for_queue,
     waits_for_tasks,
     waits_for_value,
@@ -90,7 +92,7 @@ _Kept = tuple[TaskSlice, int]
 
 def is_kept(batch: TaskBatch) -> bool:
     """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
-    return is_delayed(batch) and is_far(batch.due_ms - batch.submitted_ms)
+    return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
 
 def due_by_message(piece: TaskSlice) -> int:
@@ -396,8 +398,15 @@ class Delays:
         else:
             self._due_queue.loaded(event.load, event.rows)
 
-    def found_shelves(self) -> Sequence[tuple[int, int | None]]:
+    def found_shelves(self) -> Sequence[tuple[int, int]]:
         return self._resumed.shelves.take()
+
+    def hurry(self, row: Delayed) -> None:
+        self._due_queue.hurry(row)
+
+    def is_in_hand(self, partition: int, offset: int) -> bool:
+        """Whether this node has the task at this place in its memory, from the log or from the store."""
+        return self._partitions.is_in_hand(partition, offset) or self._due_queue.is_busy(partition, offset)
 
     def not_in_hand(self, rows: Iterable[Delayed]) -> Iterator[Delayed]:
         return (part for row in rows for part in self._due_queue.not_busy(row))

@@ -32,7 +32,9 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
 from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
     Delayed,
+    Reservation,
     has_no_time,
+    has_order,
     waits_for_tasks,
     when_executed,
 )
@@ -49,7 +51,8 @@ HERE_MS = 2_000
 HERE_MAX = 20_000
 """More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
 ROWS_MAX = 200_000
-"""How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals."""
+"""How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals.
+Tasks with an order are always indexed, because later tasks of their value pass them only then."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
 been executed. A ruling shows no such claim: a recovery also puts dependents in doubt that could not start yet."""
@@ -217,7 +220,9 @@ class Dependents:
         before = self._look(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
-        elif row not in (rows := self._rows.setdefault(before.key, {})) and self._known < ROWS_MAX:
+        elif row not in (rows := self._rows.setdefault(before.key, {})) and (
+            self._known < ROWS_MAX or has_order(piece.batch)
+        ):
             is_plain = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
             rows[row] = is_plain and flow_of(piece.batch) is None
             self._known += 1
@@ -274,6 +279,14 @@ class Dependents:
             self._rows = {key: rows for key, rows in ours.items() if rows}
             self._known = sum(map(len, self._rows.values()))
         self._epochs = dict(epochs)
+
+    def is_waiting(self, reservation: Reservation) -> bool:
+        """Whether this node knows that the task for which a stored dependent waits has not ended."""
+        row, offset = reservation.row, reservation.offset
+        rows = self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, ())
+        return row in rows or any(
+            each.offset <= offset < each.end for each in rows if each.partition == row.partition
+        )
 
     def unknown(self, rows: Iterable[Delayed]) -> list[Delayed]:
         """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only

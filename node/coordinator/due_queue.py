@@ -297,6 +297,15 @@ class DueQueue:
                 self._busy.add(whole)
                 self._due[False].extend(run)
 
+    def hurry(self, row: Delayed) -> None:
+        """Fetches a row whose wait may be over, even if many others were due before it."""
+        if row.partition in self._known:
+            self._is_due(row, row.then == ENQUEUE)
+
+    def is_busy(self, partition: int, offset: int) -> bool:
+        busy = self._busy.by_partition.get(partition)
+        return busy is not None and busy.get(offset) is not None
+
     def not_busy(self, row: Delayed) -> list[Delayed]:
         return self._busy.parts(row, False)
 

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 
 from oncekeeper.dedup.value_rules import ValueRule
+from oncekeeper.log.delay_port import has_order
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.delays import due_by_message, is_far_retry, is_kept
 from oncekeeper.node.coordinator.forwarder import LOOK_MS
@@ -62,6 +63,8 @@ class Intake:
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
             self.line_up(piece)
         self._look_at_dependents()
+        self._state.holders.look(now_ms, self._state.wall_ms)
+        self.sort_now(self._lines.placed.take())
 
     def session_opened(self) -> None:
         for _, pieces in self._dependents.take_cancels():
@@ -350,7 +353,7 @@ class Intake:
             return True
         before = self._dependents.before(piece)
         if before.awaited is not None:
-            if piece.row is not None and self._state.delays is not None:
+            if (piece.row is not None or has_order(piece.batch)) and self._state.delays is not None:
                 self._state.delays.until_executed(piece, before, self.may_have_run(piece))
             else:
                 self._dependents.wait(piece, before, self._state.now_ms)

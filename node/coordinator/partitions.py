@@ -15,11 +15,12 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from oncekeeper.log.delay_port import has_order
 from oncekeeper.log.port import Fetched, Gap
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.left_tasks import LeftLine, LeftTasks
 from oncekeeper.node.coordinator.messages import CoordinatorSettings, PartitionView
-from oncekeeper.node.coordinator.slices import LineName, SliceState, TaskSlice, line_name
+from oncekeeper.node.coordinator.slices import Left, LineName, SliceState, TaskSlice, line_name
 from oncekeeper.node.coordinator.timed_waits import TimedWaits
 from oncekeeper.raft.ledger.commands import Outcome
 
@@ -65,6 +66,10 @@ class Offsets:
         self.settled_above += end - start
         return False
 
+    def has(self, offset: int) -> bool:
+        at = bisect_left(self._ends, offset + 1)
+        return offset < self.position or (at < len(self._starts) and self._starts[at] <= offset)
+
     def reopen(self, start: int, count: int) -> None:
         """Takes ``settle`` back for ``count`` offsets from ``start`` on, which must all be settled."""
         end = start + count
@@ -93,9 +98,6 @@ class _Partition:
     next_offset: int
     committed: int
     reading: bool = False
-    is_held: bool = False
-    last_offset: int = 0
-    """Where the last read began, unless it was a second read."""
     reads_little: bool = False
     """Whether the last read had many tasks with a rule for their value."""
     exhausted: bool = False
@@ -130,6 +132,8 @@ class Partitions:
         """The queue of each partition. Empty if the log mixes the queues in its partitions."""
         self.paused: frozenset[str] = frozenset()
         """The queues that are paused now."""
+        self.passed_in_order: Left[TaskSlice] = Left()
+        """Tasks with an order that the position may pass now. Their lines may be waiting for them."""
 
     def assign(self, positions: Mapping[int, int]) -> frozenset[int]:
         """Owns exactly these partitions from now on, new ones from the given positions.
@@ -180,6 +184,13 @@ class Partitions:
             offsets = self._owned[piece.partition].offsets
             for first, count in piece.places():
                 offsets.settle(first, count)
+            if piece.batch.per and has_order(piece.batch):
+                self.passed_in_order.append(piece)
+
+    def is_in_hand(self, number: int, offset: int) -> bool:
+        """Whether the task was read, and the position may not pass it yet."""
+        partition = self._owned[number]
+        return offset < partition.next_offset and not partition.offsets.has(offset)
 
     def passed(self, number: int, gap: Gap) -> None:
         """Counts a gap in the log as settled: no task was written at these offsets, or they were deleted."""
@@ -290,8 +301,7 @@ class Partitions:
                 break
             # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
             in_memory = partition.in_memory()
-            is_closed = partition.reading or partition.is_held or self.is_paused(number)
-            if is_closed or in_memory >= 2 * self._settings.window_max:
+            if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
                 continue
             may_go_on = not partition.exhausted and in_memory < self._settings.window_max
             may_go_on = may_go_on and (not self.queues or needs(self.queues.get(number, "")))
@@ -328,22 +338,15 @@ class Partitions:
         else:
             # A small read may have stopped before a large row.
             partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
-            partition.last_offset, partition.next_offset = partition.next_offset, event.next_offset
+            partition.next_offset = event.next_offset
         return True
 
     def had_rules(self, number: int, tasks: int) -> None:
         """So many tasks of the last read had a rule for their value."""
         self._owned[number].reads_little = 2 * tasks >= self._settings.values.read_max
 
-    def hold_reads(self, number: int, epoch: int, holds: bool) -> None:
-        """Reads nothing more of the partition while tasks of the last read must not be overtaken."""
-        if self.is_current(number, epoch):
-            self._owned[number].is_held = holds
-
     def read_to(self, number: int) -> int:
-        """Returns the offset below which all tasks with a rule for their value were read and sorted."""
-        partition = self._owned[number]
-        return partition.last_offset if partition.is_held else partition.next_offset
+        return self._owned[number].next_offset
 
     def read_again(self, number: int) -> LineName | None:
         """Returns the line for which the partition was read last, if that was a second read."""

@@ -11,7 +11,7 @@ from oncekeeper.node.coordinator.dead_letters import batch_of
 from oncekeeper.node.coordinator.delays import DueEntry
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.joined_tasks import join
-from oncekeeper.node.coordinator.second_copies import to_look_up
+from oncekeeper.node.coordinator.second_copies import may_have_copies
 from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
 
@@ -28,6 +28,8 @@ class Reading:
         self._ledger = state.ledger
         self._lines = state.lines
         self._partitions = state.partitions
+        self.unconfirmed: dict[int, m.LinesLoaded] = {}
+        """Loads that wait for a Confirm, by its ticket."""
 
     def was_read(self, event: m.WasRead) -> None:
         if not self._partitions.was_read(event):
@@ -52,8 +54,10 @@ class Reading:
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             pieces.append(piece)
+        if line is None:
+            self._lines.expect(pieces)
         takes_copies = self._partitions.queues and self._state.delays is not None
-        if takes_copies and (doubled := to_look_up(pieces)):
+        if takes_copies and (doubled := [*filter(may_have_copies, pieces)]):
             for piece in doubled:
                 self._bodies.add(piece)
             self._state.effects.append(self._copies.look_up(doubled))
@@ -65,6 +69,7 @@ class Reading:
             if line is None
             else self._backlog.admit_again(line, event.partition, pieces, event.next_offset)
         )
+        self._lines.note_absent(self._lanes.rule_of)
         self._partitions.had_rules(event.partition, self._lines.entered - entered)
 
     def _join_and_sort(self, pieces: list[TaskSlice]) -> None:
@@ -90,17 +95,17 @@ class Reading:
                 self._state.delays.loaded(event)
                 for partition, shelf in self._state.delays.found_shelves():
                     self._lines.found(partition, shelf)
+            case m.LinesLoaded() if event.has_dependents:
+                self.unconfirmed[ticket := next(self._state.numbers)] = event
+                self._state.effects.append(m.Confirm(ticket))
             case m.LinesLoaded():
-                for piece in map(_piece_of, self._state.line_loads.loaded(event)):
-                    self._bodies.add(piece)
-                    self._intake.sort(piece)
+                self.lines_loaded(event)
             case m.DueEnqueued():
                 self._take_due(self._state.delays.enqueued(event))
             case m.DueFetched():
                 self._take_due(self._state.delays.fetched(event))
             case m.LookedUp(ticket) if ticket in self._copies:
                 firsts, others = self._copies.looked_up(event)
-                self._lines.stored_by_others(self._state.delays.not_in_hand(event.rows))
                 self._join_and_sort(firsts)
                 for piece in others:
                     self._intake.doubt_our_replica(piece)
@@ -109,6 +114,15 @@ class Reading:
                     self._intake.line_up(piece)
         for piece, due_ms in self._state.delays.lines_written.take():
             self._lines.written(piece, due_ms & ~1)
+
+    def lines_loaded(self, event: m.LinesLoaded) -> None:
+        for found in self._state.line_loads.loaded(event, self._state.wall_ms):
+            piece = _piece_of(found)
+            if has_no_time(found.row.due_ms):
+                self._bodies.add(piece)
+                self._intake.sort(piece)
+            elif self._state.delays is not None:  # a new rule has ended its debounce
+                self._state.delays.hand_on(piece, min(found.row.due_ms, self._state.wall_ms))
 
     def _take_due(self, due: list[DueEntry]) -> None:
         pieces: list[TaskSlice] = []
@@ -136,9 +150,10 @@ class Reading:
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         if self._lines:
+            self._state.line_loads.end_rests()
             self._lines.look()
-            self._intake.sort_now(self._lines.placed.take())
-            self._state.effects.extend(self._state.line_loads.loads(is_open and room > 0))
+            if is_open and room > 0:
+                self._state.effects.extend(self._state.line_loads.loads(self._state.wall_ms))
             room -= self._lines.overflow
         if self._state.delays is not None:
             if is_open:

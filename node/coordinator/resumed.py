@@ -45,8 +45,8 @@ class ResumedTasks:
         self._looks: dict[int, _Look] = {}
         self._epochs: dict[int, int] = {}  # of the partitions that this node owns
         self._paused: list[int] = []  # the due times of paused queues, ascending
-        self.shelves: Left[tuple[int, int | None]] = Left()
-        """Partitions, each with a shelf that has rows there, or with None at the end of a look."""
+        self.shelves: Left[tuple[int, int]] = Left()
+        """Partitions, each with a shelf that has rows there."""
 
     def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
         """Exactly these queues are paused now."""
@@ -104,8 +104,6 @@ class ResumedTasks:
             del self._looks[load.partition]
         firsts = {shelf_of(row.due_ms): None for row in rows if waits_for_value(row.due_ms)}
         self.shelves += [(load.partition, first) for first in firsts]
-        if load.partition not in self._looks:
-            self.shelves.append((load.partition, None))
         return [row for row in rows if not waits_for_value(row.due_ms)] if firsts else rows
 
 

@@ -43,13 +43,6 @@ class _Look:
     firsts: set[TaskId]
 
 
-def to_look_up(pieces: Sequence[TaskSlice]) -> list[TaskSlice]:
-    """Returns the pieces of one read that need a look-up. Tasks with a rule for their value must stay in order, so
-    all of them go together."""
-    with_rule = any(piece.batch.per and may_have_copies(piece) for piece in pieces)
-    return [piece for piece in pieces if may_have_copies(piece) or (with_rule and piece.batch.per)]
-
-
 def may_have_copies(piece: TaskSlice) -> bool:
     """Whether a second copy could wait differently. Copies without a key are equal, so they differ only after one
     was rescheduled."""
@@ -88,8 +81,6 @@ class SecondCopies:
         read.ids |= firsts
         read.firsts.append((pieces[-1].offset + pieces[-1].count, firsts))
         ticket = next(self._numbers)
-        if any(piece.batch.per for piece in pieces):
-            self._partitions.hold_reads(number, epoch, True)
         self._looks[ticket] = _Look(pieces, firsts)
         self.tasks += sum(piece.count for piece in pieces)
         return m.LookUp(
@@ -103,8 +94,6 @@ class SecondCopies:
         self.tasks -= count
         if not self._partitions.is_ours(look.pieces[0]):
             return [], []
-        if any(piece.batch.per for piece in look.pieces):
-            self._partitions.hold_reads(look.pieces[0].partition, look.pieces[0].epoch, False)
         new = look.firsts - event.stored
         if event.rows:
             # If the topic was created anew, other tasks may wait at these places. Then the store appends ours

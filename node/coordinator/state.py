@@ -25,6 +25,7 @@ from oncekeeper.node.coordinator.settlements import Closings
 from oncekeeper.node.coordinator.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
+from oncekeeper.node.coordinator.value_holders import ValueHolders
 from oncekeeper.node.coordinator.value_lines import ValueLines
 from oncekeeper.node.coordinator.value_loads import ValueLoads
 from oncekeeper.node.coordinator.working import Working
@@ -57,7 +58,8 @@ class CoordinatorState:
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         self.dependents = Dependents(ledger, self.partitions)
         self.lines = ValueLines(settings.values, ledger, self.partitions, self.bodies)
-        self.line_loads = ValueLoads(settings.values, self.partitions, self.lines)
+        self.line_loads = ValueLoads(settings.values, self.partitions, self.lines, self.dependents)
+        self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines)
         self.admissions = Admissions(settings.values, ledger, self.lines)
         self.delays: Delays | None = None
         """None if the log keeps no delayed tasks."""

@@ -1,7 +1,8 @@
 """The tasks of one value in one partition that wait for a place, in the order of the log (pure).
 
-The first ones are in memory, and the others in the store. A task may ask for a place only if no task with a lower
-offset can be in the store: that is the whole promise of order on this side (``known_to``).
+A task that was read is in ``entries``, in the store, or ``away``. It may ask for a place only if its offset is
+below ``sure_to``. A new line is sure of nothing, and only an answer of the store changes that
+(docs/internals/order.md).
 """
 
 from __future__ import annotations
@@ -38,31 +39,43 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     number: int
     """Stands for the value in the store. If two values have the same number, they share the line."""
     known_to: int
-    """All tasks of the line below this offset are in ``entries``. UNKNOWN: the store was not asked yet."""
+    """All rows of the line below this offset were loaded. UNKNOWN: the store was not asked yet."""
+    cleared_to: int
+    """The stored tasks below this offset that wait for a time or for other tasks were found to be still waiting."""
     active_ms: int
     """When it was opened, or a task got a place."""
     entries: list[InLine] = []
     """Sorted by their first offsets."""
     tasks: int = 0
+    away: set[int] = set()
+    """The offsets of tasks that were read, and have neither come to the line nor been stored or ended."""
     writing: dict[int, int] = {}
     """How many writes to the store are under way for the pieces at each offset."""
     load_to: int | None = None
     """During a load: the lowest offset that the load may miss, because it was written at the same time."""
-    ahead_at: int = 0
-    """The offset of a row that a load has found, and that the reads of the log had not reached (value_loads.py)."""
+    rests_to: int | None = None
+    """The last load has found a task that is in the way. The next one waits until the log was read so far."""
     is_ready: bool = False  # its value has a free place, and it waits for its turn to ask
     is_asking: bool = False
     is_leaving: bool = False  # it is forgotten when the store has all its tasks
     needs_sweep: bool = False  # it leaves although it is not blocked, so no freed place will open it again
     is_swept: bool = False
-    searched: tuple[int, ...] = ()
-    """The offsets at which a load has looked for tasks that hold the value's places."""
+
+    @property
+    def sure_to(self) -> int:
+        return min(self.known_to, self.cleared_to, *self.away)
 
     @property
     def head(self) -> InLine | None:
         """The tasks that are next, if they are in memory."""
         entries = self.entries
-        return entries[0] if entries and entries[0].piece.offset < self.known_to else None
+        return entries[0] if entries and entries[0].piece.offset < self.sure_to else None
+
+    @property
+    def needs_load(self) -> bool:
+        if not self.entries:
+            return self.known_to != ALL
+        return self.entries[0].piece.offset >= min(self.known_to, self.cleared_to)
 
     def add(self, entry: InLine) -> None:
         if not self.entries or entry.piece.offset >= self.entries[-1].piece.offset:
@@ -74,10 +87,10 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     def take(self, count: int) -> list[InLine]:
         """Takes out up to ``count`` tasks from the head on, as long as they have its handler and value."""
         entries, taken, whole = self.entries, [], 0
-        first = entries[0]
+        first, sure_to = entries[0], self.sure_to
         for entry in entries:
             piece = entry.piece
-            some = min(count, piece.count, self.known_to - piece.offset)
+            some = min(count, piece.count, sure_to - piece.offset)
             if some <= 0 or entry.key != first.key or piece.batch.handler != first.piece.batch.handler:
                 break
             taken.append(entry.part(0, some))
@@ -108,24 +121,23 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return None
 
     def cut(self, kept: int) -> Iterator[TaskSlice]:
-        """Takes out the tasks that go to the store: all but the first ``kept``, and those behind stored ones."""
-        while self.entries:
+        """Takes out all tasks but the first ``kept``, for the store."""
+        while self.tasks > kept:
             entry = self.entries[-1]
             piece = entry.piece
-            if 0 <= self.known_to <= piece.offset or self.tasks - piece.count >= kept:
-                self.entries.pop()
-            elif self.tasks > kept:
-                stays = piece.count - (self.tasks - kept)
+            if kept and entry is not self.entries[0] and piece.offset == self.entries[0].piece.offset:
+                return  # the head came from the log and from the store, and would count as missed
+            if (stays := piece.count - (self.tasks - kept)) > 0:
                 entry.piece, piece = piece.part(0, stays), piece.part(stays, piece.count - stays)
             else:
-                return
+                self.entries.pop()
             self.tasks -= piece.count
-            self.missed(piece.offset)
             yield piece
 
     def missed(self, offset: int) -> None:
-        """The task at this offset is in the store, or on its way there, and not in memory."""
-        self.known_to = min(self.known_to, offset)
+        """The task at this offset may be in the store, or on its way there, and is not in memory."""
+        self.known_to, self.cleared_to = min(self.known_to, offset), min(self.cleared_to, offset)
+        self.rests_to = None
         if self.load_to is not None:
             self.load_to = min(self.load_to, offset)
 
@@ -136,12 +148,12 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     def begin_load(self) -> bool:
         """Returns False if a load would find nothing that may go next, because of a write that is under way."""
         load_to = min(self.writing, default=ALL)
-        if self.load_to is not None or load_to <= max(0, self.known_to):
+        if self.load_to is not None or (self.writing and load_to <= max(0, self.known_to)):
             return False
         self.load_to = load_to
         return True
 
-    def loaded(self, end: int) -> None:
-        """The caller adds the loaded tasks, which are all that the store has up to ``end``."""
+    def loaded(self, known_to: int, cleared_to: int) -> None:
         assert self.load_to is not None
-        self.known_to, self.load_to = min(end, self.load_to), None
+        self.known_to, self.cleared_to = min(known_to, self.load_to), min(cleared_to, self.load_to)
+        self.load_to = None

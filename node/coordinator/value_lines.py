@@ -17,7 +17,7 @@ use soon, so the ledger's memory does not grow with the backlog either.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, filterfalse, groupby, islice
 from operator import attrgetter
 
@@ -26,7 +26,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import Delayed, shelf_of, waits_for_value, when_admitted
+from oncekeeper.log.delay_port import has_order, shelf_of, waits_for_value, when_admitted
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.body_room import BodyRoom
 from oncekeeper.node.coordinator.delays import Delays
@@ -53,18 +53,16 @@ class OwnedLines(msgspec.Struct, eq=False):
     epoch: int
     lines: dict[int, ValueLine] = {}
     shelves: dict[int, ValueShelf] = {}
-    is_known: bool = False
-    """Whether ``shelves`` has all shelves that have rows."""
+    is_bare: bool = False
+    """Whether the store has nothing for any line, so that a new line need not ask."""
+    stores: int = 0  # how often that may have changed
+    away: dict[int, ValueLine] = {}
     wanted: dict[int, ValueLine] = {}
+    resting: dict[int, ValueLine] = {}
     is_loading: bool = False
-    ahead: dict[int, ValueLine] = {}
-    """The lines whose next load waits until the log was read up to their ``ahead_at``."""
-    read_to: int = 0  # at the last look at these lines
-    holders: set[int] = set()
-    """The offsets of tasks that have waited long with a place, and may be in the store."""
-    unsought: list[int] = []  # those for which no load has looked yet
-    copies: dict[TaskId, None] = {}
-    """The tasks with a place for which a load must look by id."""
+    finds_rows: bool = True  # for many lines of the last load
+    sought: dict[TaskId, bool] = {}
+    """The holders for which a load must look. True: also if it waits for a time."""
 
 
 @define(eq=False, slots=False)
@@ -88,6 +86,8 @@ class ValueLines:
     placed: Left[TaskSlice] = field(factory=Left, init=False)
     """Tasks that were taken out of their lines, because they have a place. Sort them right after ``look``."""
     _changed: dict[ValueLine, None] = field(factory=dict, init=False)
+    _coming: dict[int, TaskSlice] = field(factory=dict, init=False)
+    """While a read is sorted: its tasks with an order that have not entered their lines, by their offsets."""
     _is_used = False
     _idle_look_ms = 0
 
@@ -111,6 +111,33 @@ class ValueLines:
 
     # --- tasks come -------------------------------------------------------------------------------------------
 
+    def expect(self, pieces: Sequence[TaskSlice]) -> None:
+        """These tasks of one partition were just read. Sort them, and then call ``note_absent``."""
+        for piece in pieces:
+            # Without a store, a task that waits for a month would be away for so long.
+            if piece.batch.per and has_order(piece.batch) and self.store is not None:
+                self._is_used = True
+                self._coming.update(dict.fromkeys(piece.offsets, piece))
+
+    def note_absent(self, rule_of: Callable[[TaskSlice], ValueRule | None]) -> None:
+        """Each expected task that has not entered its line holds back the later ones, wherever it is."""
+        coming, self._coming = self._coming, {}
+        for offset, piece in coming.items():
+            if self._partitions.is_in_hand(piece.partition, offset) and (rule := rule_of(piece)) is not None:
+                task, owned = piece.part(offset - piece.offset, 1), self.owned[piece.partition]
+                if task.first_id not in self._ledger.values.places:  # else its place holds them back
+                    (key,) = value_keys(rule, task.batch.handler, task.bodies)
+                    line = owned.away[offset] = self._line(owned, when_admitted(key))
+                    line.away.add(offset)
+
+    def _came(self, owned: OwnedLines, piece: TaskSlice, may_be_stored: bool) -> None:
+        for offset in piece.offsets if owned.away else ():
+            if (line := owned.away.pop(offset, None)) is not None:
+                line.away.remove(offset)
+                if may_be_stored:
+                    self.missed(line, offset)
+                self.wake(line)
+
     def enter(self, piece: TaskSlice, rule: ValueRule) -> list[tuple[TaskSlice, ValuePlace]]:
         """Puts the tasks into their lines. Returns those that have a place already."""
         if not self._partitions.is_ours(piece):
@@ -119,39 +146,40 @@ class ValueLines:
         self.entered += piece.count
         piece.enter(SliceState.IN_LINE)
         owned, places = self.owned[piece.partition], self._ledger.values.places
+        if piece.row is None:
+            for offset in piece.offsets if self._coming else ():
+                self._coming.pop(offset, None)
+            self._came(owned, piece, may_be_stored=False)
+        # A task with an order whose wait in the store is over joins its line there, and is loaded in its turn.
+        has_waited = piece.row is not None and not waits_for_value(piece.row.due_ms)
+        joins_in_store = has_waited and rule.keeps_order and self._may_store
         keys = value_keys(rule, piece.batch.handler, piece.bodies)
         placed, at = [], 0
-        is_ahead = rule.keeps_order and self._is_ahead(piece)
         for (key, place), same in groupby(zip(keys, map(places.get, piece.ids), strict=True)):
             count = len(list(same))
             part = piece.part(at, count)
             if place is not None:
                 placed.append((part, place))
-            elif is_ahead:
-                line = self._line(owned, when_admitted(key))
-                line.missed(part.offset)
-                self._to_store(line, part)
+            elif joins_in_store:
+                self._to_store(line := self._line(owned, when_admitted(key)), part)
                 self.wake(line)
             else:
                 self.add(self._line(owned, when_admitted(key)), InLine(part, key, rule))
             at += count
         return placed
 
-    def _is_ahead(self, piece: TaskSlice) -> bool:
-        """Whether the tasks have waited in the store for something else than their value, and earlier tasks of the
-        log were not read yet. They join the stored part of their line, whose loads wait for these reads."""
-        if piece.row is None or waits_for_value(piece.row.due_ms) or not self._may_store:
-            return False
-        return piece.offset > self._partitions.read_to(piece.partition)
-
     def _line(self, owned: OwnedLines, number: int) -> ValueLine:
         line = owned.lines.get(number)
         if line is None:
-            shelf = owned.shelves.get(shelf_of(number))
-            may_be_stored = not owned.is_known if shelf is None else shelf.may_have(number)
-            known_to = UNKNOWN if may_be_stored and self.store is not None else ALL
-            line = owned.lines[number] = ValueLine(owned.partition, number, known_to, self.now_ms)
+            sure_to = ALL if owned.is_bare or self.store is None else UNKNOWN
+            line = owned.lines[number] = ValueLine(owned.partition, number, sure_to, sure_to, self.now_ms)
         return line
+
+    def missed(self, line: ValueLine, offset: int) -> None:
+        """The store may have this task of the line."""
+        owned = self.owned[line.partition]
+        owned.is_bare, owned.stores = False, owned.stores + 1
+        line.missed(offset)
 
     def add(self, line: ValueLine, entry: InLine) -> None:
         line.add(entry)
@@ -241,10 +269,12 @@ class ValueLines:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._changed)
+        return bool(self._changed or self._partitions.passed_in_order)
 
     def examine(self) -> None:
         """Decides for each line that has changed whether it asks for places, needs a load, or goes to the store."""
+        for piece in filter(self._partitions.is_ours, self._partitions.passed_in_order.take()):
+            self._came(self.owned[piece.partition], piece, may_be_stored=True)
         changed, self._changed = self._changed, {}
         for line in changed:
             owned = self.owned[line.partition]
@@ -261,12 +291,6 @@ class ValueLines:
         """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
         head = line.head
         if head is not None and not self.free(head):
-            for place in self._ledger.values.holders(head.key):
-                if place.offset >= head.piece.offset:
-                    self._give_back(line, place)
-            if self.holders_behind(line):
-                owned.wanted[line.number] = line
-                return True
             has_room = self.tasks <= self._settings.tasks_max and not self._lacks_bytes(head.piece)
             return has_room or not self._may_store
         if line.entries:
@@ -277,44 +301,21 @@ class ValueLines:
             if head is not None:
                 line.is_ready = True
                 self.ready.setdefault(turns, deque()).append(line)
-        if head is None and line.known_to != ALL:
-            owned.wanted[line.number] = line
+        if head is None and line.needs_load:
+            (owned.wanted if line.rests_to is None else owned.resting)[line.number] = line
         return True
 
-    def _give_back(self, line: ValueLine, place: ValuePlace) -> None:
-        """Takes the task with this place out of the line, if a former owner's request has left it there."""
-        if (piece := line.take_out(place.id)) is not None:
+    def seek(self, place: ValuePlace) -> None:
+        """Looks for the task that has this place (value_holders.py): in the line in memory, and in the store."""
+        owned = self.owned[place.partition]
+        line = owned.lines.get(when_admitted(place.key))
+        if line is not None and (piece := line.take_out(place.id)) is not None:
             self.tasks -= 1
             self.placed.append(piece)
             self.touch(line)
-
-    def _seek_holders(self) -> None:
-        """Looks for tasks that have long had a place and no claim, while lines wait for their turn. If a former
-        owner has asked for them, they may stand in any line, and only their claims make room for further places."""
-        values, since_ms = self._ledger.values, self._ledger.now_ms - self._settings.idle_ms
-        waiting = {turns[:2] for turns in self.ready if values.unclaimed[turns[:2]]}
-        offsets: dict[int, set[int]] = {number: set() for number in self.owned}
-        for place in values.places.values() if waiting else ():
-            if (
-                not place.was_claimed
-                and place.since_ms < since_ms
-                and (place.partition, place.handler) in waiting
-            ):
-                offsets[place.partition].add(place.offset)
-                if (line := self.owned[place.partition].lines.get(when_admitted(place.key))) is not None:
-                    self._give_back(line, place)
-        for number, owned in self.owned.items():
-            owned.unsought = sorted(offsets[number] - owned.holders.difference(owned.unsought))
-            owned.holders = offsets[number]
-
-    def holders_behind(self, line: ValueLine) -> tuple[int, ...]:
-        """Returns the offsets of tasks that block the line, and may stand further back in it. That happens if a
-        retry or a delayed task has joined the line in front of them."""
-        if line.known_to == ALL or (head := line.head) is None:
-            return ()
-        places = (each for each in self._ledger.values.holders(head.key) if each.partition == line.partition)
-        offsets = tuple([place.offset for place in places if place.offset >= line.known_to])
-        return offsets if offsets and not set(offsets).issubset(line.searched) else ()
+        elif self.store is not None and not self.store.is_in_hand(place.partition, place.offset):
+            self._is_used = True
+            owned.sought[place.id] = bool(place.rule.debounce_ms) and not place.was_claimed
 
     def _is_crowded(self, owned: OwnedLines, line: ValueLine, turns: Turns) -> bool:
         """Whether too many lines wait for their turn. Those from a sweep go first, because they have waited."""
@@ -366,39 +367,28 @@ class ValueLines:
     @property
     def waits_for_loads(self) -> bool:
         """Whether reading must pause. A new line cannot go to the store before it has asked what waits there."""
-        most, owned = self._settings.ready_max, self.owned.values()
-        if self.tasks <= most or sum([len(each.wanted) for each in owned]) <= most:
+        most, is_paused = self._settings.ready_max, self._partitions.is_paused
+        wanted = [
+            owned.wanted for number, owned in self.owned.items() if owned.wanted and not is_paused(number)
+        ]
+        if sum(map(len, wanted)) <= most:
             return False
-        return (
-            sum([line.tasks for each in owned for line in each.wanted.values() if line.known_to == UNKNOWN])
-            > most
-        )
+        return sum([line.known_to == UNKNOWN for lines in wanted for line in lines.values()]) > most
 
     def _cut(self, line: ValueLine, kept: int) -> None:
-        if self.store is None or not self._may_store or (line.tasks <= kept and line.known_to == ALL):
-            return
-        for piece in reversed(list(line.cut(kept))):
-            self.tasks -= piece.count
-            self._to_store(line, piece)
+        if line.tasks > kept and self._may_store:
+            for piece in reversed(list(line.cut(kept))):
+                self.tasks -= piece.count
+                self._to_store(line, piece)
 
     def _to_store(self, line: ValueLine, piece: TaskSlice) -> None:
         assert self.store is not None
+        self.missed(line, piece.offset)
         may_have_run = is_keyed(piece) and self._partitions.may_have_run(piece)
         if self.store.until_admitted(piece, line.number + may_have_run):
             line.writing[piece.offset] = line.writing.get(piece.offset, 0) + 1
 
-    def _seek_copies(self, owned: OwnedLines, line: ValueLine, head: InLine) -> None:
-        """Looks by id for the tasks that have long blocked the line, and do not run. A task that was cancelled and
-        retried is in the log twice. Its first copy may get the place and then be deleted, while the second one
-        stands further back in the line."""
-        for place in self._ledger.values.holders(head.key):
-            if not place.is_running and place.since_ms < self._ledger.now_ms - self._settings.idle_ms:
-                self._give_back(line, place)
-                owned.copies[place.id] = None
-
     def _leave(self, owned: OwnedLines, line: ValueLine) -> None:
-        if (head := line.head) is not None and not self.free(head):
-            self._seek_copies(owned, line, head)
         self._cut(line, 0)
         line.is_leaving = True
         owned.wanted.pop(line.number, None)
@@ -412,28 +402,24 @@ class ValueLines:
         self._shelf(self.owned[line.partition], line.number).sweep_by(self.now_ms + self._settings.sweep_ms)
 
     def _forget_if_done(self, owned: OwnedLines, line: ValueLine) -> None:
-        if not (line.writing or line.is_ready or line.is_asking) and line.load_to is None:
+        if not (line.writing or line.away or line.is_ready or line.is_asking) and line.load_to is None:
             del owned.lines[line.number]
             self._changed.pop(line, None)
             owned.wanted.pop(line.number, None)
-            owned.ahead.pop(line.number, None)
+            owned.resting.pop(line.number, None)
             if line.known_to != ALL:
                 shelf = self._shelf(owned, line.number)
                 shelf.note(line.number)
                 shelf.is_due |= line.needs_sweep  # only now: a sweep during the write could miss the line
 
-    def _shelf(self, owned: OwnedLines, number: int, is_new: bool = True) -> ValueShelf:
-        """``is_new``: False if the store has rows of it that another node has written."""
-        first = shelf_of(number)
-        if first not in owned.shelves:
-            round_ms = self.now_ms + self._settings.sweep_ms
-            owned.shelves[first] = ValueShelf(first, owned.is_known and is_new, round_ms)
+    def _shelf(self, owned: OwnedLines, number: int) -> ValueShelf:
+        if (first := shelf_of(number)) not in owned.shelves:
+            owned.shelves[first] = ValueShelf(first, self.now_ms + self._settings.sweep_ms)
         return owned.shelves[first]
 
     def look(self) -> None:
         self.examine()
         if self.now_ms >= self._idle_look_ms and self._may_store:
-            self._seek_holders()
             self._leave_idle()
 
     def _leave_idle(self) -> None:
@@ -463,40 +449,27 @@ class ValueLines:
                     line.needs_sweep = True
                     yield line
             for line in [*filterfalse(attrgetter("is_ready"), owned.lines.values())]:
-                is_idle = line.active_ms < self.now_ms - idle_ms
-                if is_idle and not (line.is_asking or line.number in owned.wanted) and line.head is not None:
-                    if self.free(line.head):
+                is_idle = line.active_ms < self.now_ms - idle_ms and not line.is_asking
+                if is_idle and line.entries and line.number not in owned.wanted:
+                    if (head := line.head) is not None and self.free(head):
                         self.wake(line)
                     else:
+                        line.needs_sweep = head is None
                         yield line
 
     # --- the store --------------------------------------------------------------------------------------------
 
-    def found(self, partition: int, number: int | None) -> None:
-        """The store has a row with this number. None: each shelf that has rows was named."""
-        owned = self.owned[partition]
-        if number is None:
-            owned.is_known = True
-        else:
-            self._is_used = True
-            if shelf_of(number) not in owned.shelves:
-                self._shelf(owned, number, is_new=False)
-
-    def stored_by_others(self, rows: Iterable[Delayed]) -> None:
-        """A former owner has stored these tasks, perhaps after we asked the store. We skip them in the log as
-        second copies, so their lines must load them before any later task."""
-        for row in rows:
-            if waits_for_value(row.due_ms) and (owned := self.owned.get(row.partition)) is not None:
-                self._is_used = True
-                line = self._line(owned, row.line)
-                line.missed(row.offset)
-                line.searched = ()
-                owned.holders.clear()
-                self.wake(line)
+    def found(self, partition: int, number: int) -> None:
+        """The store has a row with this number, perhaps of a former owner."""
+        self._is_used = True
+        shelf = self._shelf(self.owned[partition], number)
+        shelf.is_due |= not shelf.was_swept
 
     def written(self, piece: TaskSlice, number: int) -> None:
-        line = self.owned[piece.partition].lines[number]
+        owned = self.owned[piece.partition]
+        line = owned.lines[number]
         line.written(piece.offset)
+        owned.is_bare, owned.stores = False, owned.stores + 1  # a load may have come before the write
         self.touch(line)
 
     # --- what people see --------------------------------------------------------------------------------------

@@ -6,6 +6,9 @@ tail must not overtake it. A row beyond the end of the log is not ahead, because
 are left when Kafka's topic is made anew.
 
 A load also ends before a row whose encryption key is missing. That row holds back only its own line.
+
+A reservation (oncekeeper/log/reservations.py) holds back the later tasks of its line, unless its task is known to
+be still waiting. The line then *rests*, and is loaded again when that task has joined it, or after REST_MS.
 """
 
 from __future__ import annotations
@@ -15,8 +18,10 @@ from itertools import groupby, islice
 
 from attrs import define
 
-from oncekeeper.log.delay_port import Delayed, shelf_of
+from oncekeeper.log.delay_port import Delayed, Reservation, has_no_time, shelf_of, waits_for_value
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
+from oncekeeper.node.coordinator.dependents import Dependents
+from oncekeeper.node.coordinator.due_queue import part_of
 from oncekeeper.node.coordinator.messages import ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.value_line import UNKNOWN, ValueLine
@@ -26,7 +31,11 @@ from oncekeeper.node.coordinator.value_store import ALL, LinesLoaded, LineWanted
 
 FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
 LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each
-COPIES_MAX = 16  # ids of one load, for the same reason
+EMPTY_LINES_MAX = 512  # while few lines have rows
+HOLDERS_MAX = 16
+REST_MS = 25
+HORIZON_MS = 60_000
+"""A load finds the reservations that are due within this time, because they may be due when its answer comes."""
 CROWDED_SWEEP_MS = 1_000
 """A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
 handlers."""
@@ -37,60 +46,64 @@ class ValueLoads:
     _settings: ValueSettings
     _partitions: Partitions
     _lines: ValueLines
+    _dependents: Dependents
 
     _crowded_sweep_ms = 0
+    _rest_ms = 0
 
-    def loads(self, may_load: bool) -> Iterator[LoadLines]:
+    def next_look_ms(self) -> int | None:
+        for number, owned in self._lines.owned.items():
+            if owned.resting and not self._partitions.is_paused(number):
+                return self._rest_ms
+        return None
+
+    def end_rests(self) -> None:
+        if self._lines.now_ms < self._rest_ms:
+            return
+        self._rest_ms = self._lines.now_ms + REST_MS
+        for number, owned in self._lines.owned.items():
+            read_to = self._partitions.read_to(number)
+            for line in [line for line in owned.resting.values() if (line.rests_to or 0) <= read_to]:
+                del owned.resting[line.number]
+                line.rests_to = None
+                self._lines.touch(line)
+
+    def loads(self, wall_ms: int) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
-        for owned in self._lines.owned.values() if may_load else ():
-            if owned.ahead:
-                self._want_reached(owned)
-            if owned.is_loading or not (owned.wanted or owned.shelves):
+        for number, owned in self._lines.owned.items():
+            if owned.is_loading or not (owned.wanted or owned.shelves or owned.sought):
                 continue
-            lines = list(islice(owned.wanted.values(), min(LINES_MAX, 2 * self._settings.sweep_rows)))
+            if self._partitions.is_paused(number):
+                continue
+            most = min(LINES_MAX if owned.finds_rows else EMPTY_LINES_MAX, 2 * self._settings.sweep_rows)
+            lines = list(islice(owned.wanted.values(), most))
             wanted = [each for line in lines if (each := self._wanted(owned, line)) is not None]
             sweep = None if owned.wanted else self._sweep(owned)
-            holders = tuple(owned.unsought[: self._settings.sweep_rows])
-            del owned.unsought[: len(holders)]
-            copies = tuple(islice(owned.copies, COPIES_MAX))
-            for task_id in copies:
-                del owned.copies[task_id]
-            if wanted or sweep or holders or copies:
-                owned.is_loading = True
+            holders = tuple(
+                (each, owned.sought.pop(each)) for each in list(islice(owned.sought, HOLDERS_MAX))
+            )
+            if wanted or sweep or holders:
+                owned.is_loading, owned.stores = True, 0
                 wanted.sort(key=lambda each: each.number)
-                rows_max, read_to = self._settings.sweep_rows, self._partitions.read_to(owned.partition)
-                yield LoadLines(
-                    owned.partition, owned.epoch, tuple(wanted), rows_max, sweep, read_to, holders, copies
+                bounds = (
+                    self._settings.sweep_rows,
+                    sweep,
+                    self._partitions.read_to(number),
+                    wall_ms + HORIZON_MS,
                 )
-
-    def _want_reached(self, owned: OwnedLines) -> None:
-        read_to = self._partitions.read_to(owned.partition)
-        if read_to != owned.read_to:
-            owned.read_to = read_to
-            for line in [line for line in owned.ahead.values() if line.ahead_at <= read_to]:
-                del owned.ahead[line.number]
-                if not line.is_leaving:
-                    owned.wanted[line.number] = line
+                yield LoadLines(number, owned.epoch, tuple(wanted), *bounds, holders)
 
     def _wanted(self, owned: OwnedLines, line: ValueLine) -> LineWanted | None:
         del owned.wanted[line.number]
-        if line.known_to == line.ahead_at > self._partitions.read_to(owned.partition):
-            owned.ahead[line.number] = line
-            return None
-        holders = self._lines.holders_behind(line)
-        if line.known_to == ALL or not line.begin_load():
+        if not (line.needs_load and line.begin_load()):
             return None  # it is examined again when the write or the load is done
-        line.searched = holders or line.searched
+        end, kept = line.entries[-1].piece.end if line.entries else 0, self._lines.kept_tasks(line)
         if line.known_to == UNKNOWN:
-            return LineWanted(
-                line.number, 0, min(FIRST_LOAD_TASKS, self._lines.kept_tasks(line)), (), line.is_swept
-            )
-        return LineWanted(line.number, line.known_to, self._lines.kept_tasks(line), holders)
+            return LineWanted(line.number, 0, min(FIRST_LOAD_TASKS, kept), end, line.is_swept)
+        return LineWanted(line.number, line.known_to, kept, end)
 
     def _sweep(self, owned: OwnedLines) -> tuple[int, int] | None:
-        if self._partitions.is_paused(owned.partition):
-            return None
-        if len(owned.ahead) >= self._settings.sweep_rows:
+        if len(owned.resting) >= self._settings.sweep_rows:
             return None  # further lines would probably only wait in memory, too
         for first, shelf in owned.shelves.items():
             if not shelf.wants_sweep(self._lines.now_ms):
@@ -110,13 +123,16 @@ class ValueLoads:
             return shelf.next_numbers()
         return None
 
-    def loaded(self, event: LinesLoaded) -> list[DueEntry]:
-        """Returns the tasks that were fetched. The caller must sort them at once, so that they enter their
-        lines."""
-        load, owned = event.load, self._lines.owned.get(event.load.partition)
-        if owned is None or owned.epoch != load.epoch or self._lines.store is None:
+    def loaded(self, event: LinesLoaded, wall_ms: int) -> list[DueEntry]:
+        """Returns the tasks that were fetched. The caller must sort them at once, so that they enter their lines.
+
+        If the event ``has_dependents``, the ledger's replica must have been confirmed to be up to date since."""
+        load, store = event.load, self._lines.store
+        owned = self._lines.owned.get(load.partition)
+        if owned is None or owned.epoch != load.epoch or store is None:
             return []
-        owned.is_loading = False
+        owned.is_loading, owned.finds_rows = False, len(event.found) > LINES_MAX // 4
+        owned.is_bare = event.is_bare and not owned.stores
         ahead = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
         ends = {wanted.number: end for wanted, end in zip(load.lines, event.ends, strict=True)}
         locked = [row for row in event.locked if row.line in ends]  # the others were wanted as holders
@@ -124,20 +140,37 @@ class ValueLoads:
             ends[row.line] = min(ends[row.line], row.offset)
         for row, _ in event.found:
             if row.offset in ahead and row.offset < ends[row.line]:
-                ends[row.line] = owned.lines[row.line].ahead_at = row.offset
-        for number, end in ends.items():
-            line = owned.lines[number]
-            line.loaded(end)
+                ends[row.line] = owned.lines[row.line].rests_to = row.offset
+        reached = (each for each in event.found if each[0].offset not in ahead)
+        found = store.take_in_hand((*reached, *event.holders), load.epoch)
+        for number, known_to in ends.items():
+            line, (cleared_to, reservations) = owned.lines[number], event.reserved.get(number, (ALL, []))
+            if first := next(
+                (each for each in reservations if self._is_in_the_way(each, store, wall_ms)), None
+            ):
+                cleared_to = first.offset
+                if waits_for_value(first.row.due_ms):
+                    known_to = min(known_to, first.offset)  # a former owner has moved it there
+                else:
+                    store.hurry(first.row)
+                    line.rests_to = 0
+            is_outdated = number in event.reserved and wall_ms > load.until_ms
+            line.loaded(known_to, 0 if is_outdated else cleared_to)
             self._lines.touch(line)
         for row in locked:
             if (line := owned.lines[row.line]).head is None:
                 self._lines.put_off(line)  # the tasks that were fetched wake it again
-        reached = (each for each in event.found if each[0].offset not in ahead)
-        found = self._lines.store.take_in_hand((*reached, *event.holders), load.epoch)
-        owned.unsought += event.unfetched
         if load.sweep is not None:
-            self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, self._lines.store)
+            self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, store)
         return found
+
+    def _is_in_the_way(self, reservation: Reservation, store: Delays, wall_ms: int) -> bool:
+        row = reservation.row
+        if waits_for_value(row.due_ms):
+            return any(store.not_in_hand([part_of(row, reservation.offset, 1)]))
+        return (
+            not self._dependents.is_waiting(reservation) if has_no_time(row.due_ms) else row.due_ms <= wall_ms
+        )
 
     def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[Delayed, ...], store: Delays) -> None:
         lines = 0
@@ -145,13 +178,13 @@ class ValueLoads:
             lines += 1
             if (line := owned.lines.get(number)) is None:
                 line = owned.lines[number] = ValueLine(
-                    owned.partition, number, UNKNOWN, self._lines.now_ms, is_swept=True
+                    owned.partition, number, UNKNOWN, UNKNOWN, self._lines.now_ms, is_swept=True
                 )
             # A write of the partition's former owner may have reached the store late.
             for row in store.not_in_hand(same):
-                line.missed(row.offset)
+                self._lines.missed(line, row.offset)
             self._lines.wake(line)
         is_cut = len(rows) >= self._settings.sweep_rows and rows[-1].line + 2 <= shelf.last
         shelf.swept(lines, rows[-1].line + 2 if is_cut else None, self._lines.now_ms, self._settings.sweep_ms)
-        if not lines and shelf.is_empty and owned.is_known:
+        if not lines and shelf.is_empty:
             del owned.shelves[shelf.first]

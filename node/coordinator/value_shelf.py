@@ -1,8 +1,8 @@
 """What a node knows of the lines (value_lines.py) that are only in the store, for one partition (pure).
 
 The lines of one handler, or of one order, have neighbouring numbers: a *shelf*. The node keeps a fixed number of
-bits for a shelf, however many values it has. A set bit says that a line may be in the store. So most new tasks need
-not ask the store whether others wait before them.
+bits for a shelf, however many values it has. A set bit says that a line may be in the store, so that a freed place
+opens it. The order does not depend on the bits.
 
 A *sweep* goes through a shelf by number, and opens each line. That finds the lines of a former owner, lets the
 lines take turns for which there was no room, and clears the bits of lines that are gone.
@@ -20,16 +20,16 @@ ROUND_MS_MAX = 600_000
 
 
 class ValueShelf:
-    def __init__(self, first: int, is_known: bool, round_ms: int) -> None:
-        """``is_known``: whether the store has none of its lines yet. ``round_ms``: when to sweep in any case."""
+    def __init__(self, first: int, round_ms: int) -> None:
+        """``round_ms``: when to sweep in any case."""
         self.first, self.last = first, first + SHELF_NUMBERS - 1
         self._bits = self._fresh = bitarray(BITS)
-        self._known_to = self.last + 1 if is_known else first
         self.cursor: int | None = None
         """The number with which the sweep goes on; None: there is no sweep."""
-        self.is_due = not is_known
+        self.is_due = False
         """Whether to begin a sweep as soon as possible."""
         self.round_ms = round_ms
+        self.was_swept = False
         self.crowded: set[str] = set()
         """Handlers that had too many lines in memory. The sweep waits for them."""
         self.heavy: set[str] = set()
@@ -44,9 +44,6 @@ class ValueShelf:
     def is_noted(self, number: int) -> bool:
         return bool(self._bits[_bit(number)])
 
-    def may_have(self, number: int) -> bool:
-        return number >= self._known_to or self.is_noted(number)
-
     def sweep_by(self, round_ms: int) -> None:
         """A line must be opened again at this time, or soon after the present sweep, however many lines there
         are."""
@@ -59,14 +56,13 @@ class ValueShelf:
         """Begins a sweep if there is none. Returns the numbers that it has not gone through."""
         if self.cursor is None:
             self.cursor, self.is_due, self._lines, self._is_urgent = self.first, False, 0, False
-            self._fresh = bitarray(BITS)
+            self._fresh, self.was_swept = bitarray(BITS), True
         return self.cursor, self.last
 
     def swept(self, lines: int, cursor: int | None, now_ms: int, round_ms_min: int) -> None:
         """The caller has opened all lines below the number ``cursor``; None: all lines."""
         self._lines += lines
         self.cursor = cursor
-        self._known_to = max(self._known_to, self.last + 1 if cursor is None else cursor)
         if cursor is None:
             self._bits = self._fresh
             pause_ms = 0 if self._is_urgent else self._lines * ROUND_MS_PER_LINE

@@ -14,7 +14,16 @@ from typing import Final
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.log.delay_port import Delayed, DelayReads, LogPosition, fetch_page, waits_for_value
+from oncekeeper.log.delay_port import (
+    Delayed,
+    DelayReads,
+    LogPosition,
+    Reservation,
+    fetch_page,
+    has_no_time,
+    waits_for_tasks,
+    waits_for_value,
+)
 from oncekeeper.log.port import Fetched, Undecodable
 from oncekeeper.node.coordinator.due_queue import OFFSET_MAX, part_of
 
@@ -27,8 +36,7 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     number: int
     offset: int  # of the first task that is wanted
     tasks_max: int
-    holders: tuple[int, ...] = ()
-    """The offsets of tasks that have a place. They are wanted wherever they stand in the line."""
+    end: int = 0  # of the tasks in memory
     is_swept: bool = False
     """Whether the lines with the next numbers are wanted, too."""
 
@@ -42,9 +50,9 @@ class LoadLines(msgspec.Struct, frozen=True):
     rows_max: int
     sweep: tuple[int, int] | None = None  # the first number, and the last one
     read_to: int = ALL  # how far the node has read the partition
-    holders: tuple[int, ...] = ()
-    """The offsets of further tasks that have a place. They are wanted from whatever line they stand in."""
-    copies: tuple[TaskId, ...] = ()  # the same by id
+    until_ms: int = 0  # reservations for a later time are left out
+    holders: tuple[tuple[TaskId, bool], ...] = ()
+    """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -53,13 +61,19 @@ class LinesLoaded(msgspec.Struct, frozen=True):
     ends: tuple[int, ...]
     """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
     swept: tuple[Delayed, ...]
+    reserved: dict[int, tuple[int, list[Reservation]]] = {}
+    """For each line that has reservations: an offset, and those below it."""
+    is_bare: bool = False
     locked: tuple[Delayed, ...] = ()
     """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
     of its line."""
     log_end: int = ALL
     """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
     holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
-    unfetched: tuple[int, ...] = ()  # the offsets of holders for which the answer had no room
+
+    @property
+    def has_dependents(self) -> bool:
+        return any(waits_for_tasks(each.row.due_ms) for _, some in self.reserved.values() for each in some)
 
     @property
     def needs_log_end(self) -> bool:
@@ -67,27 +81,45 @@ class LinesLoaded(msgspec.Struct, frozen=True):
 
 
 def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
+    stored = store.lines(load.partition, [each.number for each in load.lines])
+    listed = [each for each in load.lines if each.number in stored.with_rows and each.offset != ALL]
     rows: list[Delayed] = []
-    ends: dict[int, int] = {}
-    for wanted, (some, end) in zip(load.lines, _listed(store, load), strict=True):
+    ends = {each.number: ALL for each in load.lines}
+    reached = {each.number: each.end for each in load.lines}
+    for wanted, (some, end) in zip(listed, _listed(store, load, listed), strict=True):
         some, ends[wanted.number] = _first_tasks(some, end, wanted.tasks_max)
-        places = (LogPosition(load.partition, at) for at in wanted.holders if at >= ends[wanted.number])
+        reached[wanted.number] = max([wanted.end, *(row.end for row in some)])
         rows += some
-        rows += (row for place in places for row in store.standing(place) if row.line == wanted.number)
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
     for row in rows[count:]:
         ends[row.line] = min(ends[row.line], row.offset)
+    reserved = {
+        number: (
+            end,
+            store.reservations(LogPosition(load.partition, end), number, load.until_ms) if end else [],
+        )
+        for number, end in reached.items()
+        if number in stored.with_reservations
+    }
     swept = (
         _rows(store, load.partition, (load.sweep[0], 0), load.sweep[1], load.rows_max) if load.sweep else ()
     )
-    rows = [row for at in load.holders for row in store.standing(LogPosition(load.partition, at))]
-    rows += (row for task_id in load.copies for row in store.find(task_id) if row.partition == load.partition)
-    rows = sorted({row for row in rows if waits_for_value(row.due_ms)}, key=_offset_of)
-    holders, count = fetch_page(store, rows) if rows else ([], 0)
-    unfetched = tuple(map(_offset_of, rows[count:]))
+    holders = [
+        row
+        for task_id, may_be_timed in load.holders
+        for row in store.find(task_id)
+        if row.partition == load.partition
+        and (waits_for_value(row.due_ms) or (may_be_timed and not has_no_time(row.due_ms)))
+    ]
     return LinesLoaded(
-        load, tuple(found), tuple(ends.values()), tuple(swept), holders=tuple(holders), unfetched=unfetched
+        load,
+        tuple(found),
+        tuple(ends.values()),
+        tuple(swept),
+        reserved,
+        stored.is_bare,
+        holders=tuple(store.fetch(holders) if holders else ()),
     )
 
 
@@ -96,14 +128,16 @@ def _rows(store: DelayReads, partition: int, first: tuple[int, int], last: int, 
     return store.due((partition,), last, Delayed(first[0], partition, first[1] - 1), limit)
 
 
-def _listed(store: DelayReads, load: LoadLines) -> Iterator[tuple[Sequence[Delayed], int]]:
+def _listed(
+    store: DelayReads, load: LoadLines, lines: Sequence[LineWanted]
+) -> Iterator[tuple[Sequence[Delayed], int]]:
     """Yields the next rows of each line, and the offset up to which these are all. Swept lines share a query."""
     page: list[Delayed] = []
     page_end = 0  # the page has all rows whose numbers are below this one
-    for wanted in load.lines:
+    for wanted in lines:
         number = wanted.number
         if wanted.is_swept and number + 1 >= page_end:
-            last = load.lines[-1].number + 1
+            last = lines[-1].number + 1
             page = _rows(store, load.partition, (number, 0), last, load.rows_max + 1)
             page_end = page[-1].due_ms if len(page) > load.rows_max else last + 1
         if wanted.offset == 0 and number + 1 < page_end:
@@ -116,8 +150,6 @@ def _listed(store: DelayReads, load: LoadLines) -> Iterator[tuple[Sequence[Delay
 def _of_line(store: DelayReads, partition: int, wanted: LineWanted) -> tuple[list[Delayed], int]:
     number, offset, limit = wanted.number, wanted.offset, wanted.tasks_max + 1
     rows = _rows(store, partition, (number, offset), number + 1, limit)
-    if not rows and not offset:
-        return [], ALL
     # The rows of tasks that may have run have the odd number, and the query above begins with the first of them.
     even = [row for row in rows if row.due_ms == number]
     odd = (

@@ -50,6 +50,7 @@ class OpenRows:
         self._has_lines = has_lines
         self._tell = tell
         self.due, self.standing = store.due, store.standing
+        self.lines, self.reservations = store.lines, store.reservations
         self.locked: dict[int, Delayed] = {}
         """By the number of its line."""
 

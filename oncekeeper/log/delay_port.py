@@ -32,8 +32,10 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.log.port import PAGE_BYTES, Appended, Fetched, Undecodable, bytes_of
 from oncekeeper.message.envelope import ENQUEUED, THENS, TaskBatch
+from oncekeeper.message.value_keys import value_keys
 
 WAYS = THENS
 RUN, ENQUEUE = WAYS
@@ -69,6 +71,20 @@ def when_admitted(key: bytes) -> int:
     """Returns the due time of tasks that wait for the value with this key (oncekeeper/message/value_keys.py). As in
     ``when_resumed``, it is even, and the odd number after it is for tasks that may have run already."""
     return WHEN_ADMITTED_MS + (int.from_bytes(key[:6], "big") & (32 * SHELF_NUMBERS - 2))
+
+
+def has_order(batch: TaskBatch) -> bool:
+    """Whether the tasks were submitted under a rule that keeps the order of each value."""
+    return bool(batch.per) and (rule := parse_rule(batch.per)) is not None and rule.keeps_order
+
+
+def reserved_lines(batch: TaskBatch) -> list[int]:
+    """Returns for each task the number of the line in which it needs a reservation while it is stored
+    (reservations.py). The list is empty if the tasks need none."""
+    rule = parse_rule(batch.per) if batch.per and (batch.due_ms or batch.after) else None
+    if rule is None or not rule.keeps_order:
+        return []
+    return [*map(when_admitted, value_keys(rule, batch.handler, batch.bodies))]
 
 
 def shelf_of(due_ms: int) -> int:
@@ -140,6 +156,20 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
     count: int = 1
 
 
+class LinesInStore(msgspec.Struct, frozen=True):
+    """Which of some lines of a partition have rows, and which have reservations."""
+
+    with_rows: frozenset[int] = frozenset()
+    with_reservations: frozenset[int] = frozenset()
+    is_bare: bool = True
+    """Whether no line at all of the partition has either."""
+
+
+class Reservation(msgspec.Struct, frozen=True, gc=False):
+    offset: int
+    row: Delayed  # in which the task waits now
+
+
 class DelayReads(Protocol):
     """The reading half of a DelayStore. Its methods raise LogUnusable."""
 
@@ -167,6 +197,13 @@ class DelayReads(Protocol):
 
     def standing(self, place: LogPosition) -> list[Delayed]:
         """Returns the rows that wait at these places, for whatever time, in the order of their places."""
+        ...
+
+    def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore: ...
+
+    def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
+        """Returns the reservations of a line before this place, in their order. Leaves out tasks that wait for a
+        time after ``until_ms``, or for their queue."""
         ...
 
     def counts(self) -> dict[int, int]:

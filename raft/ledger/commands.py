@@ -214,6 +214,13 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
 
 
+class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
+    """The places of these tasks get this rule, if they do not run and theirs is like it. Version 7."""
+
+    ids: Ids
+    rule: ValueRule
+
+
 class Settlement(msgspec.Struct, frozen=True, array_like=True):
     fence: int
     ids: Ids
@@ -449,6 +456,7 @@ Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
+    | ChangeRule
     | KeepKeys | Abandon
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""

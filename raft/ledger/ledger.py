@@ -51,7 +51,7 @@ from oncekeeper.raft.ledger.state import (
 )
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
-from oncekeeper.raft.ledger.values import admit, forget_leads
+from oncekeeper.raft.ledger.values import admit, change_rule, forget_leads
 from oncekeeper.raft.ledger.versions import NEWEST, NewerLedger, is_readable, raise_version
 
 __all__ = ["Counts", "Ledger", "LedgerCorrupt", "LedgerSettings", "NewerLedger", "Session", "TaskState"]
@@ -71,6 +71,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
     c.Admit: admit,
     c.ForgetLeads: forget_leads,
+    c.ChangeRule: change_rule,
     c.Settle: ledger_claims.settle,
     c.Extend: ledger_claims.extend,
     c.Heartbeat: ledger_sessions.heartbeat,

@@ -28,7 +28,16 @@ from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.raft.ledger.commands import Admit, Answered, Done, ForgetLeads, Outcome, Span, TasksMerged
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    Answered,
+    ChangeRule,
+    Done,
+    ForgetLeads,
+    Outcome,
+    Span,
+    TasksMerged,
+)
 from oncekeeper.raft.ledger.state import LedgerState, check_name, check_number, check_text, put, reject
 from oncekeeper.raft.ledger.suspects import standing
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, ValuePlace
@@ -63,6 +72,18 @@ def _holds_back(rule: ValueRule, outcome: Outcome) -> bool:
     if outcome is Outcome.DEAD:
         return bool(rule.ordered) and rule.if_dead == "wait"
     return outcome is Outcome.SUSPECT and rule.keeps_order
+
+
+def change_rule(state: LedgerState, command: ChangeRule) -> Done:
+    state.check_ids("ids", command.ids)
+    rule = _checked(command.rule)
+    for place in list(state.values.of(command.ids)):
+        if rule.is_like(place.rule) and not place.is_running:
+            place.rule = rule
+            state.values.freed.append(place.key)
+            if rule.ordered and rule.if_dead == "run" and isinstance(state.states.get(place.id), Dead):
+                state.values.remove(place)
+    return Done()
 
 
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:

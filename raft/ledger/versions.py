@@ -41,6 +41,7 @@ from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.raft.ledger.commands import (
     Abandon,
     Admit,
+    ChangeRule,
     Close,
     Done,
     Enlist,
@@ -73,8 +74,9 @@ letters can be closed, tasks hold places for their values (raft/ledger/values.py
 From version 7 on, failed tasks take no room from claims (``FAILED_APART_SINCE``), and the nodes choose for how long
 keys are remembered (raft/ledger/key_keeping.py).
 Claims outlast a pause of their holder (raft/ledger/absences.py), a firing names the time that it follows
-(raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), and no
-task is merged into one that was stopped, or that has submitted it (raft/ledger/values.py)."""
+(raft/ledger/schedules.py), the places of an ordered or "unfinished" value take turns (``IN_TURNS_SINCE``), no
+task is merged into one that was stopped, or that has submitted it, and a place can get a new rule
+(raft/ledger/values.py)."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,
@@ -90,6 +92,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     ForgetLeads: 6,
     KeepKeys: 7,
     Abandon: 7,
+    ChangeRule: 7,
 }
 """The commands that version 1 does not have, each with the version that introduced it."""
 

@@ -319,6 +319,8 @@ def test_a_task_whose_place_and_claim_were_both_refused_is_not_overtaken(monkeyp
     node = world.nodes["n1"]
     node.answer_all()
     ids = world.put("app.book", [7, 7])
+    while not node.asked:
+        node.store_step()
     refused = node.asked.popleft()
     assert [type(command) for command in refused.commands] == [Admit, Claim]
     node.feed(m.Answers(refused.ticket, (Answered((Span(1, Outcome.LIMITED),)), Rejected("not now"))))

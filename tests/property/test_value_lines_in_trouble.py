@@ -297,7 +297,7 @@ def test_large_tasks_that_wait_for_a_load_do_not_keep_the_room_that_the_load_nee
 
 def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_middle(monkeypatch):
     never_fails(monkeypatch)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(idle_ms=300))
     world.propose((PutQueue("default", True),))
     first, second, third, fourth = world.put("app.book", [7] * 4)
     world.work(1)
@@ -306,7 +306,7 @@ def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_mid
     admit = Admit(ids_of([third]), "app.book", ORDERED, key, found.partition, (found.offset,), ())
     world.propose((Cancel(ids_of([first, second]), "a person"), admit))
     world.propose((PutQueue("default", False),))
-    world.work(5)
+    world.work(15)
     assert world.starts_of(7) == [third, fourth]
 
 

@@ -8,6 +8,9 @@ from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
 from tests.support.searches import tries
 from tests.support.value_storm import Storm
 
+PLANTS = "stored-tail-goes-first stored-line-overtaken stored-tail-forgotten"
+PLANTS += " reservation-ignored absent-task-overtaken"
+
 
 def run_storms(seeds):
     for seed in seeds:
@@ -27,7 +30,7 @@ def test_the_same_holds_in_many_storms(first):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", ["stored-tail-goes-first", "stored-line-overtaken", "stored-tail-forgotten"])
+@pytest.mark.parametrize("name", PLANTS.split())
 def test_a_storm_finds_the_planted_bug(name):
     with BY_NAME[name].put_in(), pytest.raises(AssertionError, match=r"overtaken|wait in vain"):
         run_storms(range(300))

@@ -19,8 +19,10 @@ from oncekeeper.log.delay_port import (
     Deferral,
     Delayed,
     DelayStore,
+    LinesInStore,
     LogPosition,
     enqueued,
+    reserved_lines,
     when_admitted,
     when_executed,
     when_resumed,
@@ -192,6 +194,34 @@ def test_tasks_keep_their_own_due_time_whatever_they_wait_for(log: Log, own_ms: 
         found = log.delays.fetch(log.delays.standing(place))
         assert one_by_one([item.batch for _, item in found]) == one_by_one([task.batch])
         assert log.delays.move([place], due_ms) == 3
+
+
+def test_a_task_with_an_order_is_found_by_its_value_whatever_it_waits_for(log: Log) -> None:
+    ordered = msgspec.structs.replace(batch(10, 2), bodies=(b'{"n":7}',) * 2, per="n ordered=n")
+    (place,) = log.append([ordered])
+    line, other = reserved_lines(ordered)[0], when_admitted(bytes(16))
+    tasks, end = (LogPosition(place.partition, place.base + at, 2 - at) for at in (0, 2))
+
+    def reserved(below=end, until_ms=NOW_MS):
+        found = log.delays.reservations(below, line, until_ms)
+        assert all(each.row.offset <= each.offset < each.row.end for each in found)
+        return [(each.offset - place.base, each.row.due_ms) for each in found]
+
+    assert log.delays.lines(place.partition, [line]) == LinesInStore()
+    for _ in range(2):
+        log.delays.defer([Deferral(place.partition, place.base, NOW_MS, RUN, ordered)])
+    assert log.delays.lines(place.partition, [line, other]) == LinesInStore(set(), {line}, False)
+    assert (log.delays.counts(), len(everything(log))) == ({place.partition: 2}, 1)
+    assert reserved(until_ms=NOW_MS - 1) == []
+    assert reserved(LogPosition(place.partition, place.base + 1)) == [(0, NOW_MS)]
+    for due_ms in (NOW_MS - 5, when_executed(7, False), line + 1):
+        log.delays.move([tasks], due_ms)
+        assert reserved() == [(0, due_ms), (1, due_ms)]
+    assert log.delays.lines(place.partition, [other, line]) == LinesInStore({line}, {line}, False)
+    log.delays.drop([LogPosition(place.partition, place.base)])
+    assert reserved() == [(1, line + 1)]
+    log.delays.drop([tasks])
+    assert log.delays.lines(place.partition, [line]) == LinesInStore()
 
 
 def test_what_somebody_else_moved_meanwhile_is_not_moved_by_the_time_it_had(log: Log) -> None:

@@ -22,7 +22,7 @@ from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import delays
+from oncekeeper.node.coordinator import delays, dependents
 from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.resumed import is_look
@@ -41,11 +41,13 @@ RULES = {
     "unique": [ValueRule("account", 1, unique="waiting")],
     "debounce": [ValueRule("account", debounce_ms=200, debounce_max_ms=900)],
 }
+OLDER_RULES = {"debounce": ValueRule("account", debounce_ms=3_600_000, debounce_max_ms=3_600_000)}
+"""The code has these until the first deploy."""
 WRITES = m.Defer | m.MoveDelayed | m.EnqueueDue
 READS = m.LoadLines | m.LoadDue | m.FetchDue | m.LookUp
 STEPS = ["Read", "LoadLines", "LoadDue", "FetchDue", "LookUp", "Defer", "MoveDelayed", "Confirm"]
 STEPS += ["propose", "apply", "work", "commit", "assign", "index"]
-MISHAPS = ["kill", "stop", "pause", "cancel", "remedy", "deploy", "copy"]
+MISHAPS = ["kill", "stop", "pause", "cancel", "remedy", "deploy", "copy", "forget"]
 FAR_SWEEP_MS = 600_000
 STALL_MS_MAX = delays.RELOAD_MS + 5_000
 """After the faults, some task must end in this time. A late write of a former owner is found after RELOAD_MS."""
@@ -142,6 +144,8 @@ class StormNode(FakeNode):
                     news.append(m.TasksCancelled(event.ids))
                 elif isinstance(event, c.ValuesFreed) and self.coordinator.waits_for(event.keys):
                     news.append(m.PlacesFreed(event.keys))
+            if self.coordinator.has_dependents and (ended := dependents.ended_by(effects)):
+                news.append(m.TasksEnded(ended))
             if self.applied in self.tickets:
                 news.append(self.tickets.pop(self.applied))
         for event in news or [m.Tick()]:
@@ -261,6 +265,9 @@ class Storm(World):
             idle_ms=draw.choice((5, 300, usual.idle_ms)),
         )
         super().__init__(seed, {info.name: info for info in infos}, values=values)
+        self.newer_handlers = self.handlers
+        if self.kind in OLDER_RULES and draw.random() < 0.5:
+            self.handlers = {info.name: replace(info, per=OLDER_RULES[self.kind].text) for info in infos}
         self.log = self.new_log()
         self.ready_max = draw.choice((8, 65_536, 65_536))
         self.padding = draw.choice((0, 0, 0, 4_000))
@@ -274,7 +281,10 @@ class Storm(World):
         self.read_max = draw.choice((1, 4, 10_000))
         self.fails = draw.choice((0, 0.1, 0.3))
         self.far_retry_ms = draw.choice((60, delays.RETRY_HAND_ON_MS))
-        self.keyed, self.delayed = draw.choice((0, 0, 0.3, 1)), draw.choice((0, 0, 0.2))
+        self.keyed, self.delayed = draw.choice((0, 0, 0.3, 1)), draw.choice((0, 0.2, 0.5))
+        self.dependent = draw.choice((0, 0.5))
+        self.in_memory_ms = draw.choice((20, delays.HAND_ON_MS))  # for tasks that wait for a time or a parent
+        self.submitted_at, self.parents_ended = {}, {}  # by the number of the ledger's entries
         self.partitions, self.accounts = draw.choice((1, 1, PARTITIONS)), draw.choice((1, 3, 12, 60))
         self.mishaps = [each for each in MISHAPS if draw.random() < 0.5] + ["move"]
         self.often_slow = draw.choice(
@@ -284,7 +294,7 @@ class Storm(World):
         self.entries, self.story, self.dead_nodes = [], [], []
         self.tasks = {}  # each id with its batch of one, in the order of the submits
         self.line_of, self.submitted_after = {}, {}
-        self.open, self.cancelled, self.rejoined = {}, set(), set()
+        self.open, self.cancelled, self.rejoined, self.revived = {}, set(), set(), set()
         self.move()
         for name in self.names:
             self.start(name)
@@ -299,7 +309,11 @@ class Storm(World):
 
     def propose(self, commands):
         self.entries.append(c.Proposal(1, len(self.entries) + 1, commands))
-        return self.ledger.apply_proposal(len(self.entries), self.entries[-1]).answers
+        answers = self.ledger.apply_proposal(len(self.entries), self.entries[-1]).answers
+        for parent, at in self.parents_ended.items():
+            if at is None and self.state(parent) in ENDED:
+                self.parents_ended[parent] = len(self.entries)
+        return answers
 
     def state(self, task_id):
         return self.ledger.describe(task_id).state
@@ -321,20 +335,28 @@ class Storm(World):
             ids = Ids((), tuple(keyed_id("default", key) for key in keys))
         else:
             ids = Ids(((self.propose((c.AllocateIds(count),))[0].start, count),))
+        due_ms = self.wall_ms + (step_ms := draw.choice((300, 2_500))) - self.wall_ms % step_ms
+        after = Ids()
+        if self.tasks and draw.random() < self.dependent:
+            parent = draw.choice([*self.parents_ended][-1:] * 12 + list(self.tasks)[-12:])
+            after = ids_of([parent])
+            self.parents_ended.setdefault(parent, len(self.entries) if self.state(parent) in ENDED else None)
         batch = TaskBatch(
             handler=name,
+            after=after,
+            if_fails="run" if after else "",
             ids=ids,
             keys=keys,
             bodies=tuple(b'{"account":%d,"text":"%b"}' % (each, b"x" * self.padding) for each in accounts),
             per=self.handlers[name].per,
             submitted_ms=self.wall_ms,
             priority=draw.choice((None, None, None, 0, 9)),
-            due_ms=self.wall_ms + draw.choice((300, 2_500)) if draw.random() < self.delayed else 0,
+            due_ms=due_ms if draw.random() < self.delayed else 0,
         )
         for at, task_id in enumerate(ids):
             self.tasks[task_id], self.open[task_id] = batch.part(at, 1), None
             self.line_of[task_id] = accounts[at], self.rule(task_id).ordered or name
-            self.submitted_after[task_id] = len(self.started)
+            self.submitted_after[task_id], self.submitted_at[task_id] = len(self.started), len(self.entries)
         self.append(batch)
 
     def append(self, batch):
@@ -374,8 +396,12 @@ class Storm(World):
         elif mishap == "remedy":
             self.remedy()
         elif mishap == "deploy":
+            self.handlers = self.newer_handlers
             added = f"app.new{len(self.story)}"
             node.feed(m.HandlersKnown({**self.handlers, added: handler(added)}, self.slots))
+        elif mishap == "forget" and node.alive:  # all that it has in memory
+            node.feed(m.Assigned({}, node.queues))
+            node.assign()
         elif mishap == "copy":  # a program has lost the answer to its submit
             self.append(self.tasks[task_id])
 
@@ -392,6 +418,7 @@ class Storm(World):
 
     def revive(self, task_id):
         self.propose((c.Revive(ids_of([task_id])),))
+        self.revived.add(task_id)
         self.open[task_id] = None
         self.append(self.tasks[task_id])
 
@@ -447,8 +474,11 @@ class Storm(World):
         self.story.append(("calm",))
         self.fails = self.unsure = 0
         self.propose((c.PutQueue("default", False),))
+        self.handlers = self.newer_handlers
         for name in self.down():
             self.start(name)
+        for node in self.nodes.values():
+            node.feed(m.HandlersKnown(self.handlers, self.slots))
         moved_ms = self.now_ms
         while True:
             self.remedy()
@@ -469,7 +499,6 @@ class Storm(World):
     # --- what must hold ---------------------------------------------------------------------------------------
 
     def check_order(self, task_id):
-        """A task with a delay joins its line later, so it may start after tasks that were submitted later."""
         rule, line = self.rule(task_id), self.line_of[task_id]
         if task_id in self.rejoined:  # a person has cancelled and retried it: either copy may run
             return
@@ -477,11 +506,19 @@ class Storm(World):
         starts = [each for each in starts if each not in self.rejoined]
         if rule.keeps_order and task_id in starts:
             assert starts[-1] == task_id, f"{starts[-1]} has started between two attempts of {task_id}"
-        if rule.keeps_order and not self.tasks[task_id].due_ms:
+        if rule.keeps_order:
             ids = list(self.tasks)
             later = set(ids[ids.index(task_id) + 1 :])
-            early = [each for each in starts if each in later]
+            early = [each for each in starts if each in later and not self.waited_longer(task_id, each)]
             assert not early, f"{early} have overtaken {task_id}"
+
+    def waited_longer(self, task_id, other_id):
+        """Whether the task was still waiting for its time or its parent when the other could start."""
+        task, other = self.tasks[task_id], self.tasks[other_id]
+        ready_at = max([self.submitted_at[other_id], *map(self.parents_ended.get, other.after)])
+        return task.due_ms > max(other.submitted_ms, other.due_ms) or any(
+            each in self.revived or self.parents_ended[each] > ready_at for each in task.after
+        )
 
     def check_exclusion(self):
         works = (each for node in self.nodes.values() if node.alive for each in node.works)
@@ -506,6 +543,8 @@ class Storm(World):
         """``story`` tells afterwards what has happened."""
         with (
             patch.object(delays, "RETRY_HAND_ON_MS", self.far_retry_ms),
+            patch.object(delays, "HAND_ON_MS", self.in_memory_ms),
+            patch.object(dependents, "HERE_MS", self.in_memory_ms),
             patch.object(TaskSlice, "checks_moves", True),
         ):
             self.rage()

@@ -74,12 +74,22 @@ _IN_COORDINATOR = (
     _plant(
         "stored-line-overtaken",
         "a node that opens a line does not look for its earlier tasks in the store",
-        edit(ValueLines, "_line", "UNKNOWN if may_be_stored", "UNKNOWN if False"),
+        edit(ValueLines, "_line", "ALL if owned.is_bare", "ALL if True"),
     ),
     _plant(
         "stored-tail-forgotten",
         "a line goes on with new tasks, although some before them have gone to the store",
         edit(ValueLine, "missed", "min(self.known_to, offset)", "self.known_to"),
+    ),
+    _plant(
+        "reservation-ignored",
+        "a task starts before an earlier one whose wait is over, and which is still in the store",
+        edit(ValueLoads, "_is_in_the_way", "row = reservation.row", "return False"),
+    ),
+    _plant(
+        "absent-task-overtaken",
+        "a task starts before an earlier one that was read, and has not come to its line yet",
+        edit(ValueLines, "expect", "if piece.batch.per and", "if False and"),
     ),
     Plant(
         "stored-tail-goes-first",
@@ -121,7 +131,7 @@ _IN_COORDINATOR = (
     Plant(
         "stored-lines-not-found",
         "the new owner of a partition does not look for lines in the store",
-        edit(ValueLines, "found", "if shelf_of(number) not in owned.shelves:", "if False:"),
+        edit(ValueLines, "found", "self._is_used = True", "return"),
         {"values": True, "fault": "cluster restored"},
     ),
 )

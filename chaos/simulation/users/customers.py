@@ -83,6 +83,11 @@ class Customers:
         if self._stored and draw.random() < self._waiting / 2 and not self.world.options.long_lives:
             after = draw.choice(self._stored[-3:]).ids
         due_ms = now_ms + draw.randrange(30, 900) if draw.random() < self._waiting else 0
+        if self._stored and (last := self._stored[-1]).per and draw.random() < 2 * self._waiting:
+            # A further step for the same customer, which has the same wait, or none.
+            handler, rule = last.handler, self._rules[last.handler]
+            values[0] = msgspec.json.decode(last.bodies[0])["customer"]
+            after, due_ms = draw.choice(((last.after, last.due_ms), (Ids(), 0)))
         batch = TaskBatch(
             queue=queue,
             handler=handler,
@@ -159,6 +164,7 @@ class Customers:
                 self.expected.repeating(batch)
                 await clients.append(batch)  # a program that has lost the answer
             elif choice < 0.8 and batch.due_ms:
+                self.expected.tasks[task_id].was_rescheduled = True
                 await self._postponer.reschedule(
                     task_id, clients.loop.clock.wall_ms() + draw.choice((0, 600))
                 )

@@ -35,7 +35,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.systems import boot_ns
-from oncekeeper.log.delay_port import Delayed, FetchedRows, LogPosition
+from oncekeeper.log.delay_port import Delayed, FetchedRows, LinesInStore, LogPosition, Reservation
 from oncekeeper.log.kafka.admin import Admin
 from oncekeeper.log.kafka.delay_index import (
     END,
@@ -433,6 +433,14 @@ class FollowedReads:
     def standing(self, place: LogPosition) -> list[Delayed]:
         self._be_current()
         return self.ask(lambda file: file.standing(place))
+
+    def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
+        self._be_current()
+        return self.ask(lambda file: file.lines(partition, numbers))
+
+    def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
+        self._be_current()
+        return self.ask(lambda file: file.reservations(below, line, until_ms))
 
     def counts(self) -> dict[int, int]:
         self._be_current(decides=False)

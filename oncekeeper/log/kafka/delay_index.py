@@ -39,11 +39,14 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log import delay_table as rows_of
+from oncekeeper.log import reservations
 from oncekeeper.log.delay_port import (
     WAYS,
     Delayed,
     FetchedRows,
+    LinesInStore,
     LogPosition,
+    Reservation,
     counted,
     fetched_up_to,
     gathered,
@@ -125,6 +128,7 @@ class DelayChange(msgspec.Struct, frozen=True, gc=False):
     head: int = 0
     message: bytes = b""
     own_due_ms: int | None = None
+    line: int = 0  # in which the task needs a reservation
 
 
 def usual_due_ms(batch: TaskBatch, waits_for_ms: int) -> int:
@@ -337,16 +341,19 @@ def _apply(
     if kind == PUT:
         rows = rows_of.not_standing(database, _gather(placed))
     else:
-        rows_of.carve(database, gathered(LogPosition(slot, offset) for (slot, offset), _ in placed), now_ms)
+        places = gathered(LogPosition(slot, offset) for (slot, offset), _ in placed)
+        rows_of.carve(database, places, now_ms)
         gone = [(slot << SHIFT | offset,) for (slot, offset), _ in placed]
         if database.execute("SELECT 1 FROM own_dues LIMIT 1").fetchall():
             database.executemany("DELETE FROM own_dues WHERE place = ?", gone)
         if kind == END:
+            reservations.release(database, places)
             database.executemany("DELETE FROM messages WHERE place = ?", gone)
             return
         # Take the row from the move itself, because compaction may have deleted the task's earlier records.
         rows = _gather(placed)
     rows_of.insert(database, rows, now_ms)
+    reservations.reserve(database, [(*place, new.line) for place, new in placed if new.line])
     database.executemany(
         f"INSERT OR {'IGNORE' if kind == PUT else 'REPLACE'} INTO messages VALUES (?, ?, ?, ?, ?)",
         [
@@ -464,6 +471,14 @@ class IndexReads(IndexFile):
     def standing(self, place: LogPosition) -> list[Delayed]:
         slot = self._slot(place.partition)
         return [] if slot is None else rows_of.standing(self._rows, slot, place)
+
+    def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
+        slot = self._slot(partition)
+        return LinesInStore() if slot is None else reservations.lines(self._rows, slot, numbers)
+
+    def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
+        slot = self._slot(below.partition)
+        return [] if slot is None else reservations.of_line(self._rows, slot, below, line, until_ms)
 
     def ids(self, place: LogPosition | Delayed) -> list[tuple[int, TaskId]]:
         """Returns offset and id of each task that waits at these places."""

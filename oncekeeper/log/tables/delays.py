@@ -14,17 +14,21 @@ from typing import Any, Protocol
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log import delay_table as rows_of
+from oncekeeper.log import reservations
 from oncekeeper.log.delay_port import (
     WAYS,
     Deferral,
     Delayed,
     FetchedRows,
+    LinesInStore,
     LogPosition,
+    Reservation,
     counted,
     enqueued,
     fetch_page,
     fetched_up_to,
     gathered,
+    reserved_lines,
 )
 from oncekeeper.log.delay_table import SHIFT, Database, Row
 from oncekeeper.log.port import Appended, Fetched, Located, Undecodable
@@ -95,9 +99,17 @@ class TableDelays:
         if not tasks:
             return
         rows = sorted(_row(task) for task in tasks)
+        lines = {
+            task.partition << SHIFT | offset: (task.partition, offset, line)
+            for task in tasks
+            for offset, line in enumerate(reserved_lines(task.batch), task.offset)
+        }
         with self._log._write() as database:
             free = rows_of.not_standing(database, self._log.present(rows))
             rows_of.insert(database, free, self._clock_ms())
+            if lines:
+                places = (at for place, count, *_ in free for at in range(place, place + count))
+                reservations.reserve(database, [lines[at] for at in places if at in lines])
 
     def move(self, places: Sequence[LogPosition], due_ms: int, was_ms: int | None = None) -> int:
         now_ms = self._clock_ms()
@@ -112,6 +124,7 @@ class TableDelays:
             return 0
         with self._log._write() as database:
             dropped = rows_of.carve(database, wanted, self._clock_ms())
+            reservations.release(database, wanted)
         return sum(row[1] for row in dropped)
 
     def enqueue(self, rows: Sequence[Delayed]) -> list[Appended]:
@@ -125,6 +138,7 @@ class TableDelays:
                 again = [(row.partition, enqueued(item.batch, row.due_ms)) for row, item in standing]
                 places = gathered(LogPosition(row.partition, row.offset, row.count) for row, _ in standing)
                 rows_of.carve(database, places, self._clock_ms())
+                reservations.release(database, places)
                 appended += self._log.put_into(database, again)
             rows = rows[count:]
         return appended
@@ -189,6 +203,12 @@ class TableDelays:
 
     def standing(self, place: LogPosition) -> list[Delayed]:
         return rows_of.standing(self._log._rows, place.partition, place)
+
+    def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore:
+        return reservations.lines(self._log._rows, partition, numbers)
+
+    def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
+        return reservations.of_line(self._log._rows, below.partition, below, line, until_ms)
 
     def counts(self) -> dict[int, int]:
         return counted(rows_of.counts(self._log._rows))
