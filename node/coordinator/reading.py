@@ -150,8 +150,8 @@ class Reading:
         is_open = bool(self._state.session and not self._state.draining and self._lanes.handlers)
         room = self._backlog.free() - self._forwarding.tasks - self._copies.tasks
         if self._lines:
-            self._state.line_loads.end_rests()
             self._lines.look()
+            self._state.line_loads.end_rests()
             if is_open and room > 0:
                 self._state.effects.extend(self._state.line_loads.loads(self._state.wall_ms))
             room -= self._lines.overflow

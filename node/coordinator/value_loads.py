@@ -66,7 +66,8 @@ class ValueLoads:
             for line in [line for line in owned.resting.values() if (line.rests_to or 0) <= read_to]:
                 del owned.resting[line.number]
                 line.rests_to = None
-                self._lines.touch(line)
+                if not line.is_leaving:
+                    owned.wanted[line.number] = line
 
     def loads(self, wall_ms: int) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
