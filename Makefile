@@ -93,11 +93,12 @@ ON_POSTGRES := $(patsubst %,tests/contract/test_%.py,log_postgresql history hist
   checks_sql_postgres)
 ON_ITS_SERVER := tests/contract/test_log_postgresql_server.py tests/contract/test_postgres_urls.py \
   tests/cluster/test_postgres_guest.py
+# Django itself refuses PostgreSQL before 14.
 .PHONY: postgres-tests
 postgres-tests: $(STAMP) get-pgbouncer ## PostgreSQL 12 and 18, fetched once; then behind PgBouncer, with few rights
 	set -e; for version in 12 18; do \
 	  ONCEKEEPER_POSTGRES=$$(tools/get-postgres $$version); export ONCEKEEPER_POSTGRES; \
-	  $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" $(ON_POSTGRES) $(ON_ITS_SERVER); \
+	  $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" -k "$$([ $$version -ge 14 ] || echo not django)" $(ON_POSTGRES) $(ON_ITS_SERVER); \
 	done; \
 	ONCEKEEPER_TESTS_AS_GUEST=1 $(BIN)/python -m pytest -q $(SIDE_BY_SIDE) -m "" $(ON_POSTGRES)
 
