@@ -40,7 +40,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     debounce_max_ms: _Time = 0
     defaults: str = ""
     """A JSON object without spaces. It says for names in ``per`` what counts if the body lacks them. With
-    ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret."""
+    ALL_ARGUMENTS it has only digests of the defaults, because these may be long or secret, and the forms of
+    the arguments (oncekeeper/message/value_forms.py)."""
     call: str = ""
     """Set if the body has the arguments in ``args`` and ``kwargs`` (oncekeeper/message/calls.py). "a,b;c" says that
     the function takes a and b by position or name, and c only by name."""

@@ -12,7 +12,13 @@ import msgspec
 
 from oncekeeper.conversion.parameters import hints_of
 from oncekeeper.declarations.limits import rate_text
-from oncekeeper.declarations.value_fields import call_text, check_parameter, default_digests, value_field
+from oncekeeper.declarations.value_fields import (
+    call_text,
+    check_parameter,
+    default_digests,
+    forms_of,
+    value_field,
+)
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, RULE_CHARS_MAX, WAIT_MS_MAX, ValueRule
 from oncekeeper.errors import InvalidHandler
 
@@ -110,19 +116,25 @@ def rule_for_bodies(declared: ValueRule, name: str, function: Callable[..., Any]
             hints = hints_of(name, function)
     defaults: Mapping[str, object]
     if declared.per == ALL_ARGUMENTS:
-        per, defaults = ALL_ARGUMENTS, default_digests(function)
+        per, defaults = ALL_ARGUMENTS, default_digests(function, {} if call else forms_of(function, hints))
+        if len(_rule(declared, per, defaults, call).text) > RULE_CHARS_MAX:
+            defaults = default_digests(function, {})  # then the JSON of the arguments is compared
     else:
         fields = [value_field(each, function, hints) for each in declared.per.split(",")]
         per = ",".join(field.path for field in fields)
         defaults = {field.path: field.default for field in fields if field.default is not None}
-    text = json.dumps(defaults, separators=(",", ":")).replace(" ", "\\u0020") if defaults else ""
-    rule = msgspec.structs.replace(declared, per=per, defaults=text, call=call)
+    rule = _rule(declared, per, defaults, call)
     if len(rule.text) > RULE_CHARS_MAX:
         raise ValueError(
             f"the names and defaults that make up the value need more than {RULE_CHARS_MAX} characters: "
             "name a few parameters with per="
         )
     return rule
+
+
+def _rule(declared: ValueRule, per: str, defaults: Mapping[str, object], call: str) -> ValueRule:
+    text = json.dumps(defaults, separators=(",", ":")).replace(" ", "\\u0020") if defaults else ""
+    return msgspec.structs.replace(declared, per=per, defaults=text, call=call)
 
 
 def check_same_order(one: OrderMember, other: OrderMember) -> None:

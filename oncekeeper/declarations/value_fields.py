@@ -18,7 +18,8 @@ from oncekeeper.conversion import parameters
 from oncekeeper.conversion.pydantic_models import is_model
 from oncekeeper.conversion.values import UNENCODABLE, encode_json
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS
-from oncekeeper.message.value_keys import OTHER_NAMES, default_digest
+from oncekeeper.message.value_forms import DECIMAL, EACH, TIME, usual
+from oncekeeper.message.value_keys import FORMS, OTHER_NAMES, default_digest
 
 _VALUES = (
     *(kinds.StrType, kinds.IntType, kinds.BoolType, kinds.UUIDType, kinds.EnumType, kinds.LiteralType),
@@ -76,17 +77,55 @@ def value_field(name: str, function: Callable[..., Any], hints: Mapping[str, Any
     return ValueField(".".join(step.key for step in steps), steps[-1].default)
 
 
-def default_digests(function: Callable[..., Any]) -> dict[str, str]:
-    """Returns the defaults of all parameters, as a rule for all arguments has them. None is left out where
-    possible. A sentinel gets "", so that no argument counts as equal to it."""
+def forms_of(function: Callable[..., Any], hints: Mapping[str, Any]) -> dict[str, object]:
+    """Returns the forms (oncekeeper/message/value_forms.py) of the parameters that need one."""
+    forms: dict[str, object] = {}
+    for name, each in parameters.signature_of(function).parameters.items():
+        hint = parameters.without_sentinel(hints.get(name, Any), each.default)
+        if not parameters.without_json_form(hint) and (form := _form(_kind_of(hint), ())):
+            is_rest = each.kind is Parameter.VAR_POSITIONAL
+            forms[EACH if each.kind is Parameter.VAR_KEYWORD else name] = {EACH: form} if is_rest else form
+    if EACH in forms:  # the form of **kwargs is not that of the named parameters
+        forms = dict.fromkeys(named_parameters(function), "") | forms
+    return forms
+
+
+def _form(kind: kinds.Type, outer: tuple[object, ...]) -> object:
+    """``outer``: the classes that contain this one. Where a class contains itself, only its first level counts."""
+    kind, *others = [each for each in _members(kind) if not isinstance(each, kinds.NoneType)] or [kind]
+    cls: Any = getattr(kind, "cls", None)
+    inner: dict[str, kinds.Type] = {}
+    if others or (cls is not None and cls in outer):
+        return ""
+    if isinstance(kind, kinds.DateTimeType | kinds.DecimalType):
+        return TIME if isinstance(kind, kinds.DateTimeType) else DECIMAL
+    if isinstance(kind, kinds.SetType | kinds.FrozenSetType):
+        return [_form(kind.item_type, outer)]
+    if isinstance(kind, kinds.ListType | kinds.VarTupleType):
+        inner = {EACH: kind.item_type}
+    elif isinstance(kind, kinds.DictType):
+        inner = {EACH: kind.value_type}
+    elif isinstance(kind, kinds.TupleType):
+        inner = {str(at): each for at, each in enumerate(kind.item_types)}
+    elif isinstance(kind, _RECORDS):
+        inner = {_key_of(kind, at): each.type for at, each in enumerate(kind.fields)}
+    elif is_model(cls or object):
+        for name, field in cls.model_fields.items():
+            inner |= dict.fromkeys(filter(None, (name, field.alias)), _kind_of(field.annotation))
+    return {name: form for name, each in inner.items() if (form := _form(each, (*outer, cls)))} or ""
+
+
+def default_digests(function: Callable[..., Any], forms: Mapping[str, object]) -> dict[str, object]:
+    """Returns the defaults of all parameters and their forms, as a rule for all arguments has them. None is left
+    out where possible. A sentinel gets "", so that no argument counts as equal to it."""
     found = parameters.signature_of(function).parameters.values()
     takes_others = any(each.kind is Parameter.VAR_KEYWORD for each in found)
-    digests = {OTHER_NAMES: ""} if takes_others else {}
+    digests: dict[str, object] = {OTHER_NAMES: ""} if takes_others else {}
     for each in found:
         if each.default is not Parameter.empty and (each.default is not None or takes_others):
-            plain = _plain(each.default)
+            plain = usual(_plain(each.default), forms.get(each.name, ""))
             digests[each.name] = default_digest(plain) if plain is not None or each.default is None else ""
-    return digests
+    return digests | {FORMS: forms} if forms else digests
 
 
 def call_text(function: Callable[..., Any], per: str) -> str:
@@ -164,15 +203,19 @@ def _field_of(kind: kinds.Type, field: str, outer: str) -> _Step:
         if field in (known := [each.name for each in kind.fields]):
             found = kind.fields[at := known.index(field)]
             _check_fixed(field, found.default_factory is not msgspec.NODEFAULT)
-            is_array = isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False)
-            key = str(at + (getattr(kind, "tag", None) is not None)) if is_array else found.encode_name
-            return _Step(key, found.type, _plain(found.default))
+            return _Step(_key_of(kind, at), found.type, _plain(found.default))
     elif is_model(model := getattr(kind, "cls", object)):
         known = [*model.model_fields]  # type: ignore[union-attr]
         if field in known:
             return _model_field(model, field)
     remedy = f"name one of {', '.join(known)}" if known else f"name {outer} itself"
     raise ValueError(f"{outer} has no field {field}: {remedy}")
+
+
+def _key_of(record: Any, at: int) -> str:
+    """Returns the name or the position that a field of a record has in JSON."""
+    is_array = isinstance(record, kinds.NamedTupleType) or getattr(record, "array_like", False)
+    return str(at + (getattr(record, "tag", None) is not None) if is_array else record.fields[at].encode_name)
 
 
 def _check_fixed(field: str, has_factory: bool) -> None:

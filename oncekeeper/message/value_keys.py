@@ -1,10 +1,11 @@
 """Finds a task's value (``per``) in its body, and makes a key of it (pure).
 
 Submitters choose the partition by the key, and nodes the line. Both must get the same key in every release, so
-this calculation never changes.
+this calculation never changes for a named value.
 
 Values are compared as people would: 7 and "7" are the same customer, and so are the spellings of a UUID. A field
-that is missing counts as its default (``ValueRule.defaults``), or else as null.
+that is missing counts as its default (``ValueRule.defaults``), or else as null. If the value is all arguments, they
+are compared as in Python (value_forms.py).
 """
 
 from __future__ import annotations
@@ -14,19 +15,21 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 from oncekeeper.dedup.value_rules import ALL_ARGUMENTS, ValueRule
 from oncekeeper.message import calls
 from oncekeeper.message.decoding_errors import UNDECODABLE
+from oncekeeper.message.value_forms import sorted_json, usual
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}")
 _KEPT_TYPES = ("UUID", "date", "bytes", "tuple")  # those that can be a value, or lead to one
 OTHER_NAMES = "**"
 """Stands among the digests of defaults if the handler takes any name. Then null differs from a missing argument."""
-_sorted_json = msgspec.json.Encoder(order="sorted").encode
+FORMS = "*"
+"""Stands among the digests of defaults for the forms of the arguments."""
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -71,7 +74,7 @@ def sort_key(key: bytes) -> bytes:
 
 
 def default_digest(value: object) -> str:
-    return blake2b(_sorted_json(value), digest_size=8).hexdigest()
+    return blake2b(sorted_json(value), digest_size=8).hexdigest()
 
 
 @lru_cache(maxsize=4096)
@@ -88,7 +91,7 @@ def _text(value: object) -> bytes:
         return b"t" + (value.replace("-", "").lower() if is_uuid else value).encode()
     if (inner := _untagged(value)) is not value:
         return _text(inner)
-    return b"j" + _sorted_json(value)
+    return b"j" + sorted_json(value)
 
 
 def _untagged(value: object) -> object:
@@ -111,7 +114,8 @@ def _reader(per: str, defaults_text: str) -> Callable[[bytes], tuple[object, ...
     """Returns a function that decodes only the named fields of a body."""
     defaults = _decode_object(defaults_text or "{}")
     if per == ALL_ARGUMENTS:
-        return lambda body: (_without_defaults(_decode_object(body), defaults),)
+        forms = defaults.pop(FORMS, "")
+        return lambda body: (_without_defaults(cast(Any, usual(_decode_object(body), forms)), defaults),)
     names = per.split(",")
     paths = [name.split(".") for name in names]
     tops = {top: f"f{at}" for at, top in enumerate(dict.fromkeys(path[0] for path in paths))}
