@@ -37,6 +37,7 @@ class Admitting(msgspec.Struct):
     partition: int
     handler: str
     rule: ValueRule
+    queue: str  # "" unless the ledger needs it
     entries: list[tuple[ValueLine, InLine]] = []
     counted: int = 0
     """How many of them will probably add to the places."""
@@ -63,7 +64,12 @@ class Admitting(msgspec.Struct):
         for piece in pieces if self.rule.debounce_ms else ():
             times += [min(wall_ms, max(piece.ready_ms, piece.batch.submitted_ms) or wall_ms)] * piece.count
         ids, parents = gather_ids(pieces), _parents(pieces) if self.rule.unique == "unfinished" else ()
-        return Admit(ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents)
+        return Admit(
+            ids, self.handler, self.rule, keys, self.partition, offsets, tuple(times), parents, self.queue
+        )
+
+
+_Found = dict[tuple[int, str, ValueRule, str, bool], Admitting]
 
 
 def _parents(pieces: Iterable[TaskSlice]) -> tuple[TaskId, ...]:
@@ -97,7 +103,7 @@ class Admissions:
         if lines.tasks:
             lines.ending = Counter(self._given_up(closings))
             lines.wake_lines([*map(when_admitted, lines.ending)])
-        found: dict[tuple[int, str, ValueRule, bool], Admitting] = {}
+        found: _Found = {}
         left = TASKS_MAX
         for _ in range(2):  # a line may have changed while it waited for its turn, and then needs a new one
             lines.examine()
@@ -117,7 +123,7 @@ class Admissions:
             if closing.result is Result.DONE:
                 yield from (place.key for place in self._ledger.values.of(closing.piece.ids))
 
-    def _take(self, turns: Turns, most: int, found: dict[tuple[int, str, ValueRule, bool], Admitting]) -> int:
+    def _take(self, turns: Turns, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
         lines, waiting, (partition, handler, adds) = self._lines, self._lines.ready[turns], turns
         where, total = (partition, handler), 0
@@ -138,10 +144,11 @@ class Admissions:
                 continue
             line.is_asking = True
             for at, entry in enumerate(lines.take(line, count if head.rule.merges else min(count, free))):
-                alike = partition, handler, entry.rule, is_keyed(entry.piece)
+                queue = entry.piece.batch.queue if entry.rule.unique == "waiting" else ""
+                alike = partition, handler, entry.rule, queue, is_keyed(entry.piece)
                 admitting = found.get(alike)
                 if admitting is None:
-                    admitting = found[alike] = Admitting(partition, handler, entry.rule)
+                    admitting = found[alike] = Admitting(partition, handler, entry.rule, queue)
                 admitting.entries.append((line, entry))
                 added = int(adds and at == 0) if entry.rule.merges else entry.piece.count
                 admitting.counted += added

@@ -34,7 +34,10 @@ def open_task(ledger: Ledger, info: HandlerInfo, body: bytes) -> TaskId | None:
     rule = parse_rule(info.per)
     assert rule is not None
     place = ledger.values.open_place(value_keys(rule, info.name, [body])[0])
-    return place.id if place is not None and place.rule == rule else None
+    if place is None or place.rule != rule:
+        return None
+    # Only the ledger knows whether a task of a paused queue can stand for the new one.
+    return None if ledger.paused(ledger.values.queues.get(place.id, "")) else place.id
 
 
 class FirstTasks:

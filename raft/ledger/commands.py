@@ -212,6 +212,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     times_ms: tuple[int, ...] = ()  # only with debounce: when each task was submitted (epoch)
     parents: tuple[TaskId, ...] = ()
     """For each task the one whose handler has submitted it, or 0. Empty if none has a parent. Version 7."""
+    queue: str = ""  # only with unique="waiting". Version 7
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):

@@ -32,7 +32,7 @@ from oncekeeper.dedup.byte_reader import ByteReader
 from oncekeeper.dedup.claims import Held, OpenClaim
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
-from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
+from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.runmap import batches
 from oncekeeper.dedup.views import in_pieces
@@ -98,9 +98,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     absent_sessions: tuple[Session, ...] = ()
     absent_leases: tuple[WorkerLease, ...] = ()
     key_keeping: KeyKeeping = KeyKeeping()
+    queues_of_places: tuple[tuple[TaskId, str], ...] = ()
 
 
-_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (32, 24)}
+_FIELDS = {1: (18, 24), 2: (21, 24), 3: (21, 24), 4: (22, 24), 5: (22, 24), 6: (29, 24), 7: (33, 24)}
 """How many fields of _Body, and how many of LedgerSettings, are written, by version of the ledger."""
 
 
@@ -206,6 +207,7 @@ def freeze(state: LedgerState) -> FrozenState:
         leases_given=state.leases_given,
         codes=tuple(sorted(state.codes.items())),
         value_places=state.values.row(),
+        queues_of_places=tuple(state.values.queues.items()),
         overlaps=tuple(sorted(state.overlaps.items())),
         absent_sessions=tuple(each for each in absent if isinstance(each, Session)),
         absent_leases=tuple(each for each in absent if isinstance(each, WorkerLease)),
@@ -279,6 +281,7 @@ def state_from(data: ByteReader, bloom_seed: int, speaks: int) -> LedgerState:
     state.numbers.update(numbers)
     state.limits.load(body.limits, body.places)
     state.values = ValueTable(body.value_places)
+    state.values.queues = dict(body.queues_of_places)
     for ids, by in body.stopped:
         state.stopped.set(ids, by)
     for ids, past in body.pasts:

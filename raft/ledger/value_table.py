@@ -86,6 +86,8 @@ class ValueTable:
         """How many tasks have a place and were not claimed since, by partition and handler."""
         self.leads: dict[int, ValuePlace] = {}
         """By ``ValuePlace.merge``."""
+        self.queues: dict[TaskId, str] = {}
+        """Of the open places with ``unique="waiting"``. From version 7 on."""
         self.merges_given = row.merges_given
         self.spared = Counter(dict(row.spared))
         """How many ids of the executed set were merged, and never ran. Keys are counted by the start of their
@@ -191,6 +193,7 @@ class ValueTable:
         value.running -= place.is_running
         if place.is_open:
             value.open = None
+            self.queues.pop(place.id, None)
         if not value.places:
             del self._values[place.key]
         if place.merge:
@@ -203,6 +206,7 @@ class ValueTable:
         """No further task is merged into this one."""
         if place.is_open:
             place.is_open, self._values[place.key].open = False, None
+            self.queues.pop(place.id, None)
 
     def put_before_newer(self, place: ValuePlace) -> None:
         """Lets the tasks that stand behind this one in its partition also follow it among the places."""

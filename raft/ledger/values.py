@@ -95,6 +95,8 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def _check(state: LedgerState, command: Admit) -> None:
     total = state.check_ids("ids", command.ids)
     check_name("handler", command.handler)
+    if command.queue and state.version >= IN_TURNS_SINCE:
+        check_text("queue", command.queue)
     check_number("partition", command.partition, 0, 2**63 - 1)
     times = total if command.rule.debounce_ms else 0
     if (len(command.keys), len(command.offsets), len(command.times_ms)) != (total * KEY_BYTES, total, times):
@@ -155,20 +157,34 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_place(key)) is None:
             place.is_open = True
-        elif other.rule.unique != rule.unique or _is_successor(state, command, at, other):
-            # After a change of the rule, the other task may have started, or have arguments that are too old.
-            other.is_open, place.is_open = False, True
+        elif _must_run_itself(state, command, at, other):
+            values.close(other)
+            place.is_open = True
         elif state.entries + values.ended.runs < state.settings.entries_max // 2:
             return _merge(state, place, other)  # the other half of the entries is for claims
     values.add(place)
+    if place.is_open and command.queue and state.version >= IN_TURNS_SINCE:
+        values.queues[task_id] = command.queue
     if rule.debounce_ms and place.was_claimed:
         values.put_before_newer(place)  # a node asks for keyed tasks and for others in separate commands
     return Outcome.SETTLED
 
 
-def _is_successor(state: LedgerState, command: Admit, at: int, other: ValuePlace) -> bool:
-    """Whether the other task's handler has submitted this one. Then its run is over, or as good as over."""
-    return state.version >= IN_TURNS_SINCE and other.was_claimed and other.id in command.parents[at : at + 1]
+def _must_run_itself(state: LedgerState, command: Admit, at: int, other: ValuePlace) -> bool:
+    """Whether the open task of the value cannot stand for this one."""
+    if other.rule.unique != command.rule.unique:
+        return True  # the other task may have started, or have arguments that are too old
+    if state.version < IN_TURNS_SINCE:
+        return False
+    queue = state.values.queues.get(other.id, command.queue)
+    if queue != command.queue and _is_paused(state, queue) and not _is_paused(state, command.queue):
+        return True
+    # If its handler has submitted this task, its run is over, or as good as over.
+    return other.was_claimed and other.id in command.parents[at : at + 1]
+
+
+def _is_paused(state: LedgerState, queue: str) -> bool:
+    return queue in state.queues and state.queues[queue].paused
 
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:

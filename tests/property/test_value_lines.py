@@ -384,3 +384,33 @@ def test_only_a_place_that_no_recovery_can_have_given_ends_the_wait_for_earlier_
     world.read()
     world.work(5)
     assert [task_id for task_id, _ in world.started] == ([] if per else [*ids])
+
+
+@pytest.mark.parametrize("later", ["the same wait", "none"])
+@pytest.mark.parametrize("wait", ["after", "due_ms"])
+def test_a_task_whose_wait_is_over_is_not_overtaken_while_it_is_fetched(monkeypatch, wait, later):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    monkeypatch.setattr(world.log, "append", lambda batches: world.log.append_to([(0, *batches)]))
+    node, perform, fetches = world.nodes["n1"], SlowStoreNode.perform, []
+    parent = Ids(((world.propose((AllocateIds(1),))[0].start, 1),))
+    options = {wait: parent if wait == "after" else world.wall_ms + 3_500}
+    first, passing = world.put("app.book", [7], **options), world.put("app.book", [7])
+    world.work(30)
+    assert world.starts_of(7) == passing
+    with monkeypatch.context() as slowly:
+        slowly.setattr(
+            SlowStoreNode,
+            "perform",
+            lambda node, each: fetches.append(each) if isinstance(each, m.FetchDue) else perform(node, each),
+        )
+        second = world.put("app.book", [7], **options) if later != "none" else []
+        world.log.append([TaskBatch(handler="app.book", ids=parent, bodies=(b'{"account":8}',))])
+        world.value_of[parent.runs[0][0]] = 8
+        world.read()
+        world.work(10)
+        second = second or world.put("app.book", [7])
+        world.work(10)
+    node.late += fetches
+    world.check_end()
+    assert world.starts_of(7) == passing + first + second

@@ -9,10 +9,12 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Cancel,
+    ChangeRule,
     Claim,
     Close,
     Leave,
     Outcome,
+    PutQueue,
     Rejected,
     Result,
     Revive,
@@ -51,9 +53,9 @@ class Values(Driver):
     def each(self, command):
         return [outcome for count, outcome in self.outcomes(command) for _ in range(count)]
 
-    def admit(self, *ids, key=A, at_ms=0, parents=()):
+    def admit(self, *ids, key=A, at_ms=0, parents=(), queue=""):
         times = (at_ms,) * len(ids) if self.rule.debounce_ms else ()
-        return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times, parents))
+        return self.each(Admit(ids_of(ids), "h", self.rule, key * len(ids), 0, ids, times, parents, queue))
 
     def start(self, *ids):
         return self.each(Claim(self.session, ids_of(ids), needs_place=True))
@@ -90,6 +92,29 @@ def test_an_unfinished_task_that_cannot_stand_for_a_submit_is_followed_by_it(cau
     assert answers + it.start(3) == [PLACED, MERGED, LIMITED]
     it.end(1)
     assert (it.start(3), it.states(2, 4)) == ([GRANTED], ["executed", "merged"])
+
+
+@pytest.mark.parametrize(("version", "outcome"), [(VALUES_SINCE, MERGED), (IN_TURNS_SINCE, PLACED)])
+def test_a_submit_to_a_running_queue_is_not_merged_into_a_task_of_a_paused_one(version, outcome):
+    it = Values(ValueRule("doc", unique="waiting"))
+    it.raise_version(version)
+    assert it.admit(1, queue="slow") + it.admit(2, queue="fast") == [PLACED, MERGED]
+    it.apply(PutQueue("slow", True))
+    assert it.admit(3, queue="slow") + it.admit(4, queue="fast") == [MERGED, outcome]
+    assert it.admit(5, queue="fast") == [MERGED]
+
+
+def test_a_waiting_place_takes_a_new_rule_of_its_own_kind():
+    it = Values(ORDERED)
+    it.raise_version(IN_TURNS_SINCE)
+    passing = ChangeRule(ids_of([1]), ValueRule("account", ordered="account", if_dead="run"))
+    assert it.admit(1) + it.start(1) == [PLACED, GRANTED]
+    it.apply(passing)
+    it.end(1, Result.DEAD)
+    it.apply(ChangeRule(ids_of([1]), ValueRule("account", ordered="another", if_dead="run")))
+    assert it.admit(2) == [LIMITED]
+    assert ValuesFreed((A, A)) in it.apply(passing).events
+    assert it.admit(2) == [PLACED]
 
 
 def test_too_many_recent_starts_hold_back_only_tasks_with_a_rate(monkeypatch):
