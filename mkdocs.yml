@@ -80,6 +80,7 @@ nav:
       - internals/ledger.md
       - internals/crashes.md
       - internals/pauses.md
+      - internals/order.md
       - internals/invariants.md
       - internals/simulation.md
       - internals/fault-suite.md
