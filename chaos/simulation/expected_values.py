@@ -32,7 +32,7 @@ ORDER: Final = 20
 MERGES: Final = 21
 
 
-class Moment(NamedTuple):
+class Instant(NamedTuple):
     """An event of the run, and what the slowest and the fastest clock showed then."""
 
     number: int
@@ -50,7 +50,7 @@ class ValueTask:
     line: str
     """The value, with its order or handler."""
     scopes: tuple[str, ...]
-    called: Moment
+    called: Instant
     position: int  # in its batch
     earliest_ms: int  # with ``latest_ms``: what a node may take as the time of the submit
     latest_ms: float = math.inf
@@ -63,7 +63,7 @@ class ValueTask:
     stands_alone: bool = False
     """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
     has_left_line: bool = False
-    ended: Moment | None = None  # for the first time
+    ended: Instant | None = None  # for the first time
     was_revived: bool = False
     was_rescheduled: bool = False
 
@@ -99,8 +99,8 @@ class ExpectedValues:
         life = self._judge.lives.get(task.id)
         return LifeStage.NEW if life is None else life.state
 
-    def _now(self) -> Moment:
-        return Moment(next(self._moments), self._slowest_ms(), self._latest_ms())
+    def _now(self) -> Instant:
+        return Instant(next(self._moments), self._slowest_ms(), self._latest_ms())
 
     def precedes(self, task: ValueTask, other: ValueTask) -> bool:
         """Whether the task was submitted first, and its wait was surely over when the other could start."""

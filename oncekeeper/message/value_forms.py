@@ -28,8 +28,8 @@ def usual(value: object, form: object) -> object:
     if type(value) is float:
         return int(value) if value.is_integer() else value
     if type(value) is str and form:
-        with suppress(ValueError, ArithmeticError):
-            if form == TIME and (at := datetime.fromisoformat(value)).tzinfo is not None:
+        with suppress(msgspec.ValidationError, ValueError, ArithmeticError):
+            if form == TIME and (at := msgspec.convert(value, datetime)).tzinfo is not None:
                 return at.astimezone(UTC).isoformat()
             if form == DECIMAL:
                 return str(Decimal(value).normalize(_EXACT))

@@ -81,6 +81,7 @@ PURE = (
     "oncekeeper/log/partitioning.py",
     "oncekeeper/log/port.py",
     "oncekeeper/message/calls.py",
+    "oncekeeper/message/value_forms.py",
     "oncekeeper/message/value_keys.py",
 )
 """Files that use no clock, no I/O and no randomness, so that the simulation can run them as they are."""

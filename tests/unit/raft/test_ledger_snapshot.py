@@ -4,9 +4,11 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import KEY_BYTES, Ids
+from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger import snapshot
 from oncekeeper.raft.ledger.codec import CodecError, open_snapshot, seal_snapshot
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Cancel,
     Claim,
     Enlist,
@@ -69,6 +71,8 @@ def test_a_restored_ledger_has_all_that_was_stored() -> None:
     lease = driver.do(Enlist("host/1", 0, 9000, code=bytes(16), handlers=b"h")).session
     driver.do(Claim(session, run_of(600, 2), lease=lease))
     driver.do(PutSchedule("apart", Timetable("every 1s", "", "h", "q", b"{}"), "hand", "ann", 1, "skip"))
+    unique = ValueRule("doc", unique="waiting")
+    driver.do(Admit(run_of(800), "h", unique, bytes(16), 0, (5,), queue="mail"))
     stored = driver.ledger.snapshot()
     body = open_snapshot(stored)[1]
     row = msgspec.msgpack.decode(body.take(body.unpack(snapshot._APART)[1]))
