@@ -4,12 +4,27 @@ from __future__ import annotations
 
 import pytest
 
+from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
+from oncekeeper.node.coordinator.lanes import Lanes
+from oncekeeper.node.coordinator.value_holders import ValueHolders
 from tests.support.searches import tries
 from tests.support.value_storm import Storm
 
-PLANTS = "stored-tail-goes-first stored-line-overtaken stored-tail-forgotten"
-PLANTS += " reservation-ignored absent-task-overtaken"
+PLANTS = {
+    name: BY_NAME[name].put_in
+    for name in (
+        "stored-tail-goes-first",
+        "stored-line-overtaken",
+        "stored-tail-forgotten",
+        "reservation-ignored",
+        "absent-task-overtaken",
+    )
+} | {
+    "carried-rule-ignored": edit(Lanes, "rule_of", "if carried:", "if False:"),
+    "old-rule-kept": edit(ValueHolders, "look", "self._new_rule(place)", "None"),
+    "holder-not-sought": edit(ValueHolders, "look", "self._seek(place, now_ms)", "pass"),
+}
 
 
 def run_storms(seeds):
@@ -30,7 +45,7 @@ def test_the_same_holds_in_many_storms(first):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", PLANTS.split())
+@pytest.mark.parametrize("name", PLANTS)
 def test_a_storm_finds_the_planted_bug(name):
-    with BY_NAME[name].put_in(), pytest.raises(AssertionError, match=r"overtaken|wait in vain"):
+    with PLANTS[name](), pytest.raises(AssertionError, match=r"overtaken|overlap|between|wait in vain"):
         run_storms(range(300))

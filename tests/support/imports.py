@@ -96,6 +96,7 @@ PURE_LIBRARY = frozenset(
         "contextlib",
         "copy",
         "dataclasses",
+        "decimal",
         "enum",
         "functools",
         "google_crc32c",

@@ -41,8 +41,11 @@ RULES = {
     "unique": [ValueRule("account", 1, unique="waiting")],
     "debounce": [ValueRule("account", debounce_ms=200, debounce_max_ms=900)],
 }
-OLDER_RULES = {"debounce": ValueRule("account", debounce_ms=3_600_000, debounce_max_ms=3_600_000)}
-"""The code has these until the first deploy."""
+OLDER_RULES = {
+    "debounce": ValueRule("account", debounce_ms=3_600_000, debounce_max_ms=3_600_000).text,
+    "order": "",
+}
+"""The nodes' code may have these until the first deploy. The submitters have the new ones."""
 WRITES = m.Defer | m.MoveDelayed | m.EnqueueDue
 READS = m.LoadLines | m.LoadDue | m.FetchDue | m.LookUp
 STEPS = ["Read", "LoadLines", "LoadDue", "FetchDue", "LookUp", "Defer", "MoveDelayed", "Confirm"]
@@ -267,7 +270,7 @@ class Storm(World):
         super().__init__(seed, {info.name: info for info in infos}, values=values)
         self.newer_handlers = self.handlers
         if self.kind in OLDER_RULES and draw.random() < 0.5:
-            self.handlers = {info.name: replace(info, per=OLDER_RULES[self.kind].text) for info in infos}
+            self.handlers = {info.name: replace(info, per=OLDER_RULES[self.kind]) for info in infos}
         self.log = self.new_log()
         self.ready_max = draw.choice((8, 65_536, 65_536))
         self.padding = draw.choice((0, 0, 0, 4_000))
@@ -348,7 +351,7 @@ class Storm(World):
             ids=ids,
             keys=keys,
             bodies=tuple(b'{"account":%d,"text":"%b"}' % (each, b"x" * self.padding) for each in accounts),
-            per=self.handlers[name].per,
+            per=self.newer_handlers[name].per,
             submitted_ms=self.wall_ms,
             priority=draw.choice((None, None, None, 0, 9)),
             due_ms=due_ms if draw.random() < self.delayed else 0,
