@@ -41,7 +41,8 @@ ASK_S = 0.002
     30,
     "nodes are paused and killed in turn, claim without looking, and clients change their minds",
     "no double effect; what others hold, what is in doubt, early or late is refused",
-    settings={"claims_unseen": True, "io_threads": 32},
+    # Without a grace, the next owner finds the tasks of a silent node in doubt when it claims them first.
+    settings={"claims_unseen": True, "io_threads": 32, "grace_ms": 0, "grace_ms_max": 0},
 )
 def owners_change(stage: Stage) -> None:
     nodes = stage.nodes
