@@ -164,6 +164,7 @@ class Recovery:
     """Whether nodes keep a reach in this kind of log (node/session/reach.py)."""
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
+    _parked: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that still wait somewhere in the log."""
     _submitted_ms: RunMap[int] = field(default_factory=RunMap)
@@ -254,7 +255,14 @@ class Recovery:
         async for tasks in merges.dependents(committed, now_ms):
             await self.log.run(partial(_park, tasks))
             await self._restore_page(tasks, tasks[0].reason)
-        await self._doubt(self._among((begun for _, begun in passed), is_found=True))
+        # Not the parked ones: a person may have freed one by now, and no node would read it as a suspect.
+        copies = self._among((begun for _, begun in passed), is_found=True)
+        await self._doubt(
+            part
+            for ids in copies
+            for part, _, is_parked in cut(ids, self._parked.spans(ids))
+            if not is_parked
+        )
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         ended += await self._end_finished()
         missing = await self._hold_missing()
@@ -384,7 +392,8 @@ class Recovery:
             while rows := await self.log.run(lambda log, after=after: log.parked(kind, after, PAGE)):  # type: ignore[misc] # noqa: B023
                 after = rows[-1][0]
                 tasks = [task for _, task in rows]
-                self._find([ids_of(task.id for task in tasks)])
+                self._find([ids := ids_of(task.id for task in tasks)])
+                self._parked.add(ids, 0)
                 await self._restore_page(tasks, WAS_PARKED)
                 for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
                     await self.proposer.propose((admit,))
