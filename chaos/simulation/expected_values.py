@@ -4,7 +4,7 @@ It knows nothing of lines and places, and takes each task's value from the clien
 
 - Limits (invariant 16). No value has more running tasks, or more starts in a window, than its rule allows.
 - Order (20). If a task was acknowledged before another was submitted, it starts first, unless it was still waiting
-  for its time or for other tasks when the other could start. Nothing starts between two attempts of a task, or
+  for its time or for other tasks when the other got its turn. Nothing starts between two attempts of a task, or
   while a dead letter holds back the value.
 - Merges (21). If a submit counts as executed, then a run of its value has begun after the submit, and taken effect.
   With ``unique="unfinished"`` the run may be older, if its task had not ended before the submit. With ``debounce``
@@ -64,6 +64,8 @@ class ValueTask:
     """Whether it is never merged, because a person has retried it, or a recovery has put it in doubt."""
     has_left_line: bool = False
     ended: Instant | None = None  # for the first time
+    follows: Instant | None = None
+    """When the ordered task that ran before its first start had ended."""
     was_revived: bool = False
     was_rescheduled: bool = False
 
@@ -103,10 +105,11 @@ class ExpectedValues:
         return Instant(next(self._moments), self._slowest_ms(), self._latest_ms())
 
     def precedes(self, task: ValueTask, other: ValueTask) -> bool:
-        """Whether the task was submitted first, and its wait was surely over when the other could start."""
+        """Whether the task was submitted first, and its wait was surely over when the other got its turn."""
         if not task.was_submitted_before(other):
             return False
         ready = max(filter(None, (other.called, *(self.tasks[each].ended for each in other.batch.after))))
+        latest = max(ready, other.follows or ready)
         is_steady = bool(self._slowest_ms())
         due_ms = other.batch.due_ms if is_steady and not other.was_rescheduled else 0
         if task.batch.due_ms and (
@@ -117,7 +120,7 @@ class ExpectedValues:
             self.state(each) in TERMINAL
             and each.ended
             and not each.was_revived
-            and (each.ended <= ready or each.ended.latest_ms < due_ms)
+            and (each.ended <= latest or each.ended.latest_ms < due_ms)
             for each in map(self.tasks.__getitem__, task.batch.after)
         )
 
@@ -166,6 +169,11 @@ class ExpectedValues:
         others = [each for each in line if each is not task and each.starts]
         if task.rule.ordered:
             self._check_order(task, others)
+            if not task.starts:
+                ends = (
+                    each.ended for each in others if self.state(each) in TERMINAL and not each.stands_alone
+                )
+                task.follows = max(filter(None, ends), default=None)
         if task.rule.unique == "unfinished":
             self._check_is_alone(task, others)
         if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():

@@ -126,11 +126,13 @@ class Admissions:
     def _take(self, turns: Turns, most: int, found: _Found) -> int:
         """Lets the lines of one handler and partition take turns. Returns how many tasks they have given."""
         lines, waiting, (partition, handler, adds) = self._lines, self._lines.ready[turns], turns
-        where, total = (partition, handler), 0
+        where, total, paused = (partition, handler), 0, self._ledger.paused_queues()
         used = self._ledger.values.unclaimed[where] + self._asked[where]
         while waiting and total < most:
             line = waiting[0]
-            head = line.head
+            head = lines.head(line)
+            if head is not None and head.rule.ordered and head.piece.batch.queue in paused:
+                break  # an earlier task may become ready during the pause
             count = most - total
             if head is not None and adds:
                 room = (self._settings.merging_max if head.rule.merges else self._settings.placed_max) - used
@@ -139,7 +141,7 @@ class Admissions:
                 count = count if head.rule.merges else min(count, room)
             waiting.popleft()
             line.is_ready = False
-            if head is None or lines.turns_of(head) != turns or not (free := lines.free(head)):
+            if head is None or lines.turns_of(head) != turns or not (free := lines.free(line)):
                 lines.wake(line)
                 continue
             line.is_asking = True

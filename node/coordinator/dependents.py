@@ -27,8 +27,9 @@ either, because a crash in between would lose that task.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
-from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of
 from oncekeeper.log.delay_port import (
     WHEN_EXECUTED_MS,
     Delayed,
@@ -39,7 +40,7 @@ from oncekeeper.log.delay_port import (
     when_executed,
 )
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.flow_walk import Before, key_of
+from oncekeeper.node.coordinator.flow_walk import FAILED, Before, key_of
 from oncekeeper.node.coordinator.flows import Flows, FlowsWalked, flow_of
 from oncekeeper.node.coordinator.messages import LedgerReads
 from oncekeeper.node.coordinator.partitions import Partitions
@@ -121,6 +122,15 @@ def ended_by(effects: Effects) -> Ids:
     return Ids(tuple(runs), tuple(keys))
 
 
+class _Awaited(NamedTuple):
+    """The task for which a row of the store waits."""
+
+    id: TaskId
+    end: Outcome | None  # when the row was stored
+    is_only: bool
+    """Whether only the end of this task lets the row's tasks go on."""
+
+
 class Dependents:
     def __init__(self, ledger: LedgerReads, partitions: Partitions) -> None:
         self._ledger = ledger
@@ -129,8 +139,8 @@ class Dependents:
         self.flows = Flows(ledger)
         self._number = 0
         self._by_key: dict[int, set[int]] = {}
-        self._rows: dict[int, dict[Delayed, bool]] = {}
-        """By awaited key. True: only the end of that task lets the row's tasks go on."""
+        self._rows: dict[int, dict[Delayed, _Awaited]] = {}
+        """By awaited key."""
         self._known = 0
         self.due: Left[Delayed] = Left()
         """The rows of the store whose tasks have to be looked at again."""
@@ -220,12 +230,16 @@ class Dependents:
         before = self._look(piece)
         if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
             self.due.append(row)
-        elif row not in (rows := self._rows.setdefault(before.key, {})) and (
-            self._known < ROWS_MAX or has_order(piece.batch)
-        ):
+        elif self._known < ROWS_MAX or has_order(piece.batch):
+            rows = self._rows.setdefault(before.key, {})
             is_plain = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
-            rows[row] = is_plain and flow_of(piece.batch) is None
-            self._known += 1
+            is_only = is_plain and flow_of(piece.batch) is None
+            self._known += row not in rows
+            rows[row] = _Awaited(before.awaited, self._end_of(before.awaited), is_only)
+
+    def _end_of(self, task_id: TaskId) -> Outcome | None:
+        (span,) = self._ledger.classify(ids_of([task_id]))
+        return span.outcome if span.outcome in (Outcome.EXECUTED, *FAILED) else None
 
     # --- what ended -------------------------------------------------------------------------------------------
 
@@ -273,7 +287,7 @@ class Dependents:
         self.due[:] = [row for row in self.due if row.partition in kept]
         if self._rows and not self._epochs.keys() <= kept:
             ours = {
-                key: {row: only for row, only in rows.items() if row.partition in kept}
+                key: {row: awaited for row, awaited in rows.items() if row.partition in kept}
                 for key, rows in self._rows.items()
             }
             self._rows = {key: rows for key, rows in ours.items() if rows}
@@ -281,17 +295,22 @@ class Dependents:
         self._epochs = dict(epochs)
 
     def is_waiting(self, reservation: Reservation) -> bool:
-        """Whether this node knows that the task for which a stored dependent waits has not ended."""
+        """Whether nothing has happened to the task that a stored dependent awaits, since it was found waiting."""
         row, offset = reservation.row, reservation.offset
-        rows = self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, ())
-        return row in rows or any(
-            each.offset <= offset < each.end for each in rows if each.partition == row.partition
+        rows = self._rows_like(row)
+        parts = (
+            each for each in rows if each.partition == row.partition and each.offset <= offset < each.end
         )
+        awaited = rows.get(row) or rows.get(next(parts, row))
+        return awaited is not None and self._end_of(awaited.id) is awaited.end
+
+    def _rows_like(self, row: Delayed) -> Mapping[Delayed, _Awaited]:
+        return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[Delayed]) -> list[Delayed]:
         """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only
         the end of its awaited task can free it."""
-        return [row for row in rows if not self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {}).get(row)]
+        return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]
 
     # --- what people see ----------------------------------------------------------------------------------------
 

@@ -116,7 +116,7 @@ class Reading:
             self._lines.written(piece, due_ms & ~1)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:
-        for found in self._state.line_loads.loaded(event, self._state.wall_ms):
+        for found in self._state.line_loads.loaded(event):
             piece = _piece_of(found)
             if has_no_time(found.row.due_ms):
                 self._bodies.add(piece)
@@ -153,7 +153,7 @@ class Reading:
             self._lines.look()
             self._state.line_loads.end_rests()
             if is_open and room > 0:
-                self._state.effects.extend(self._state.line_loads.loads(self._state.wall_ms))
+                self._state.effects.extend(self._state.line_loads.loads())
             room -= self._lines.overflow
         if self._state.delays is not None:
             if is_open:

@@ -57,8 +57,8 @@ class CoordinatorState:
         self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         self.dependents = Dependents(ledger, self.partitions)
-        self.lines = ValueLines(settings.values, ledger, self.partitions, self.bodies)
-        self.line_loads = ValueLoads(settings.values, self.partitions, self.lines, self.dependents)
+        self.lines = ValueLines(settings.values, ledger, self.partitions, self.bodies, self.dependents)
+        self.line_loads = ValueLoads(settings.values, self.partitions, self.lines)
         self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines)
         self.admissions = Admissions(settings.values, ledger, self.lines)
         self.delays: Delays | None = None
@@ -76,7 +76,7 @@ class CoordinatorState:
 
     def set_clocks(self, now_ms: int, wall_ms: int) -> None:
         self.now_ms, self.wall_ms = now_ms, wall_ms
-        self.lines.now_ms = now_ms
+        self.lines.now_ms, self.lines.wall_ms = now_ms, wall_ms
         self.gate.set_clocks(now_ms, wall_ms)
         if self.delays is None and self.settings.delays:  # only now, because it begins at the present time
             due = DueQueue(DueSettings(), wall_ms)

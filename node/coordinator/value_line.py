@@ -16,7 +16,8 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.log.delay_port import Reservation
+from oncekeeper.node.coordinator.slices import TaskSlice, is_keyed
 from oncekeeper.node.coordinator.value_store import ALL
 
 UNKNOWN: Final = -1
@@ -49,6 +50,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     tasks: int = 0
     away: set[int] = set()
     """The offsets of tasks that were read, and have neither come to the line nor been stored or ended."""
+    passed: tuple[Reservation, ...] = ()
+    """The reservations below ``cleared_to``, as far as they may end next."""
     writing: dict[int, int] = {}
     """How many writes to the store are under way for the pieces at each offset."""
     load_to: int | None = None
@@ -85,13 +88,15 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.tasks += entry.piece.count
 
     def take(self, count: int) -> list[InLine]:
-        """Takes out up to ``count`` tasks from the head on, as long as they have its handler and value."""
+        """Takes out up to ``count`` tasks from the head on, as long as they can go into one request."""
         entries, taken, whole = self.entries, [], 0
         first, sure_to = entries[0], self.sure_to
         for entry in entries:
             piece = entry.piece
             some = min(count, piece.count, sure_to - piece.offset)
             if some <= 0 or entry.key != first.key or piece.batch.handler != first.piece.batch.handler:
+                break
+            if taken and is_keyed(piece) != is_keyed(first.piece):
                 break
             taken.append(entry.part(0, some))
             count -= some
@@ -140,6 +145,10 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.rests_to = None
         if self.load_to is not None:
             self.load_to = min(self.load_to, offset)
+
+    def forget_passed(self) -> None:
+        if self.passed:
+            self.cleared_to, self.passed = min(self.cleared_to, self.passed[0].offset), ()
 
     def written(self, offset: int) -> None:
         if left := self.writing.pop(offset) - 1:

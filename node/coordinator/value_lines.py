@@ -26,10 +26,18 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import has_order, shelf_of, waits_for_value, when_admitted
+from oncekeeper.log.delay_port import (
+    Reservation,
+    has_no_time,
+    has_order,
+    shelf_of,
+    waits_for_value,
+    when_admitted,
+)
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.body_room import BodyRoom
 from oncekeeper.node.coordinator.delays import Delays
+from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
 from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, is_keyed, line_name
@@ -71,6 +79,7 @@ class ValueLines:
     _ledger: LedgerReads
     _partitions: Partitions
     _bodies: BodyRoom
+    _dependents: Dependents
 
     store: Delays | None = field(default=None, init=False)
     """None if the log keeps no delayed tasks."""
@@ -78,13 +87,13 @@ class ValueLines:
     """How many tasks wait in memory."""
     entered = 0
     """How many tasks have ever come."""
-    now_ms = 0
+    now_ms = wall_ms = 0
     ready: dict[Turns, deque[ValueLine]] = field(factory=dict, init=False)
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
     """While a proposal is made: how many places of each value its settlements give up."""
     owned: dict[int, OwnedLines] = field(factory=dict, init=False)
     placed: Left[TaskSlice] = field(factory=Left, init=False)
-    """Tasks that were taken out of their lines, because they have a place. Sort them right after ``look``."""
+    """Tasks that were taken out of their lines, because they have a place. Sort them right after ``seek``."""
     _changed: dict[ValueLine, None] = field(factory=dict, init=False)
     _coming: dict[int, TaskSlice] = field(factory=dict, init=False)
     """While a read is sorted: its tasks with an order that have not entered their lines, by their offsets."""
@@ -252,12 +261,24 @@ class ValueLines:
             for shelf in owned.shelves.values():
                 shelf.is_due = True
             for line in owned.lines.values():
+                line.forget_passed()  # such a task may have been rescheduled
                 self.wake(line)
 
-    def free(self, head: InLine) -> int:
+    def head(self, line: ValueLine) -> InLine | None:
+        """Returns the tasks that are surely next now."""
+        if line.passed and not all(map(self.is_waiting, line.passed)):
+            line.forget_passed()
+        return line.head
+
+    def is_waiting(self, reservation: Reservation) -> bool:
+        due_ms = reservation.row.due_ms
+        return self._dependents.is_waiting(reservation) if has_no_time(due_ms) else due_ms > self.wall_ms
+
+    def free(self, line: ValueLine) -> int:
         """Returns how many tasks from the head of a line on would get a place."""
-        values = self._ledger.values
-        free = values.free(head.key, head.rule, self.ending.get(head.key, 0))
+        values, head = self._ledger.values, line.entries[0]
+        # A task that was passed may be waiting for the very one that ends.
+        free = values.free(head.key, head.rule, 0 if line.passed else self.ending.get(head.key, 0))
         # A former owner of the partition may have asked for the head since we put it into the line.
         return free or int(head.piece.first_id in values.places)
 
@@ -289,8 +310,8 @@ class ValueLines:
 
     def _goes_on(self, owned: OwnedLines, line: ValueLine) -> bool:
         """Gives the line a turn, or asks for its next tasks. Returns False if there is no room for it in memory."""
-        head = line.head
-        if head is not None and not self.free(head):
+        head = self.head(line)
+        if head is not None and not self.free(line):
             has_room = self.tasks <= self._settings.tasks_max and not self._lacks_bytes(head.piece)
             return has_room or not self._may_store
         if line.entries:
@@ -451,7 +472,7 @@ class ValueLines:
             for line in [*filterfalse(attrgetter("is_ready"), owned.lines.values())]:
                 is_idle = line.active_ms < self.now_ms - idle_ms and not line.is_asking
                 if is_idle and line.entries and line.number not in owned.wanted:
-                    if (head := line.head) is not None and self.free(head):
+                    if (head := line.head) is not None and self.free(line):
                         self.wake(line)
                     else:
                         line.needs_sweep = head is None

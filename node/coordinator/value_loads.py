@@ -18,9 +18,8 @@ from itertools import groupby, islice
 
 from attrs import define
 
-from oncekeeper.log.delay_port import Delayed, Reservation, has_no_time, shelf_of, waits_for_value
+from oncekeeper.log.delay_port import Delayed, Reservation, shelf_of, waits_for_value
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
-from oncekeeper.node.coordinator.dependents import Dependents
 from oncekeeper.node.coordinator.due_queue import part_of
 from oncekeeper.node.coordinator.messages import ValueSettings
 from oncekeeper.node.coordinator.partitions import Partitions
@@ -34,8 +33,6 @@ LINES_MAX = 64  # of one load; the event loop may have to decode a batch for eac
 EMPTY_LINES_MAX = 512  # while few lines have rows
 HOLDERS_MAX = 16
 REST_MS = 25
-HORIZON_MS = 60_000
-"""A load finds the reservations that are due within this time, because they may be due when its answer comes."""
 CROWDED_SWEEP_MS = 1_000
 """A sweep that waits for a crowded handler still makes a step in this time, because of the shelf's other
 handlers."""
@@ -46,7 +43,6 @@ class ValueLoads:
     _settings: ValueSettings
     _partitions: Partitions
     _lines: ValueLines
-    _dependents: Dependents
 
     _crowded_sweep_ms = 0
     _rest_ms = 0
@@ -69,7 +65,7 @@ class ValueLoads:
                 if not line.is_leaving:
                     owned.wanted[line.number] = line
 
-    def loads(self, wall_ms: int) -> Iterator[LoadLines]:
+    def loads(self) -> Iterator[LoadLines]:
         """Yields what to ask the store for now: one load at a time for each partition."""
         for number, owned in self._lines.owned.items():
             if owned.is_loading or not (owned.wanted or owned.shelves or owned.sought):
@@ -90,7 +86,7 @@ class ValueLoads:
                     self._settings.sweep_rows,
                     sweep,
                     self._partitions.read_to(number),
-                    wall_ms + HORIZON_MS,
+                    self._lines.wall_ms,
                 )
                 yield LoadLines(number, owned.epoch, tuple(wanted), *bounds, holders)
 
@@ -124,7 +120,7 @@ class ValueLoads:
             return shelf.next_numbers()
         return None
 
-    def loaded(self, event: LinesLoaded, wall_ms: int) -> list[DueEntry]:
+    def loaded(self, event: LinesLoaded) -> list[DueEntry]:
         """Returns the tasks that were fetched. The caller must sort them at once, so that they enter their lines.
 
         If the event ``has_dependents``, the ledger's replica must have been confirmed to be up to date since."""
@@ -145,18 +141,8 @@ class ValueLoads:
         reached = (each for each in event.found if each[0].offset not in ahead)
         found = store.take_in_hand((*reached, *event.holders), load.epoch)
         for number, known_to in ends.items():
-            line, (cleared_to, reservations) = owned.lines[number], event.reserved.get(number, (ALL, []))
-            if first := next(
-                (each for each in reservations if self._is_in_the_way(each, store, wall_ms)), None
-            ):
-                cleared_to = first.offset
-                if waits_for_value(first.row.due_ms):
-                    known_to = min(known_to, first.offset)  # a former owner has moved it there
-                else:
-                    store.hurry(first.row)
-                    line.rests_to = 0
-            is_outdated = number in event.reserved and wall_ms > load.until_ms
-            line.loaded(known_to, 0 if is_outdated else cleared_to)
+            line = owned.lines[number]
+            self._clear(line, known_to, *event.reserved.get(number, (ALL, [])), store)
             self._lines.touch(line)
         for row in locked:
             if (line := owned.lines[row.line]).head is None:
@@ -165,13 +151,23 @@ class ValueLoads:
             self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, store)
         return found
 
-    def _is_in_the_way(self, reservation: Reservation, store: Delays, wall_ms: int) -> bool:
-        row = reservation.row
-        if waits_for_value(row.due_ms):
-            return any(store.not_in_hand([part_of(row, reservation.offset, 1)]))
-        return (
-            not self._dependents.is_waiting(reservation) if has_no_time(row.due_ms) else row.due_ms <= wall_ms
-        )
+    def _clear(
+        self, line: ValueLine, known_to: int, cleared_to: int, reservations: list[Reservation], store: Delays
+    ) -> None:
+        """Lets the line go on up to the first reservation that is in the way."""
+        passed = []
+        for each in reservations:
+            if waits_for_value(each.row.due_ms):
+                if any(store.not_in_hand([part_of(each.row, each.offset, 1)])):
+                    known_to = min(known_to, each.offset)  # a former owner may have moved it there
+            elif self._lines.is_waiting(each):
+                passed.append(each)
+            else:
+                store.hurry(each.row)
+                cleared_to, line.rests_to = each.offset, 0
+                break
+        line.passed = tuple(passed)
+        line.loaded(known_to, cleared_to)
 
     def _swept(self, owned: OwnedLines, shelf: ValueShelf, rows: tuple[Delayed, ...], store: Delays) -> None:
         lines = 0

@@ -50,7 +50,7 @@ class LoadLines(msgspec.Struct, frozen=True):
     rows_max: int
     sweep: tuple[int, int] | None = None  # the first number, and the last one
     read_to: int = ALL  # how far the node has read the partition
-    until_ms: int = 0  # reservations for a later time are left out
+    until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
     holders: tuple[tuple[TaskId, bool], ...] = ()
     """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
 

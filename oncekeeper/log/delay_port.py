@@ -202,8 +202,8 @@ class DelayReads(Protocol):
     def lines(self, partition: int, numbers: Sequence[int]) -> LinesInStore: ...
 
     def reservations(self, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
-        """Returns the reservations of a line before this place, in their order. Leaves out tasks that wait for a
-        time after ``until_ms``, or for their queue."""
+        """Returns the reservations of a line before this place, in their order. Of the tasks that are due
+        after ``until_ms`` it has only the soonest, and it has none that wait for their queue."""
         ...
 
     def counts(self) -> dict[int, int]:

@@ -16,6 +16,7 @@ from oncekeeper.log.delay_port import (
     WAYS,
     WHEN_ADMITTED_MS,
     WHEN_EXECUTED_MS,
+    WHEN_RESUMED_MS,
     Delayed,
     LinesInStore,
     LogPosition,
@@ -32,9 +33,11 @@ _OF_LINE = (
     "SELECT r.place, d.due_ms, d.place, d.count, d.way FROM delayed r INDEXED BY delayed_by_due JOIN delayed d"
     f" ON d.place = (SELECT max(place) FROM delayed WHERE place <= r.place + {_BELOW})"
     " WHERE r.span IS NULL AND r.partition = ?1 AND r.due_ms = ?2 AND r.place < ?3"
-    f" AND d.place + d.count > r.place + {_BELOW} AND (d.due_ms <= ?4 OR d.due_ms >= {WHEN_EXECUTED_MS})"
-    " ORDER BY r.place"
+    f" AND d.place + d.count > r.place + {_BELOW}"
 )
+_UP_TO = f"{_OF_LINE} AND (d.due_ms <= ?4 OR d.due_ms >= {WHEN_EXECUTED_MS})"
+_NEXT = f"{_OF_LINE} AND d.due_ms > ?4 AND d.due_ms < {WHEN_RESUMED_MS} ORDER BY d.due_ms, r.place LIMIT 1"
+_BOTH = f"{_UP_TO} UNION ALL SELECT * FROM ({_NEXT}) soonest ORDER BY 1"
 
 
 def reserve(database: Database, tasks: Sequence[tuple[int, int, int]]) -> None:
@@ -79,7 +82,7 @@ def _having(ask: Ask, number: int, wanted: Sequence[int]) -> frozenset[int]:
 
 
 def of_line(ask: Ask, number: int, below: LogPosition, line: int, until_ms: int) -> list[Reservation]:
-    found = ask(_OF_LINE, (~number, line, (number << SHIFT) + below.offset - _BELOW, until_ms))
+    found = ask(_BOTH, (~number, line, (number << SHIFT) + below.offset - _BELOW, until_ms))
     return [
         Reservation(at & OFFSETS, Delayed(due_ms, below.partition, place & OFFSETS, count, WAYS[way]))
         for at, due_ms, place, count, way in found

@@ -204,7 +204,7 @@ def test_a_flood_stays_in_the_store_and_hides_no_other_value(monkeypatch):
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)
     settings = m.ValueSettings(ready_max=20, placed_max=10, sweep_rows=16)
-    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=settings)
+    world = ValueWorld(1, {"app.book": ValueRule("account", 1)}, nodes=1, values=settings)
     world.propose((PutQueue("default", True),))
     world.put("app.book", list(range(1_500)))
     world.work(30)
@@ -414,3 +414,26 @@ def test_a_task_whose_wait_is_over_is_not_overtaken_while_it_is_fetched(monkeypa
     node.late += fetches
     world.check_end()
     assert world.starts_of(7) == passing + first + second
+
+
+def test_a_task_that_comes_after_the_one_before_it_keeps_its_turn(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    monkeypatch.setattr(world.log, "append", lambda batches: world.log.append_to([(0, *batches)]))
+    ids = world.put("app.book", [7])
+    for is_dependent in (True, False, True, True, False):
+        ids += world.put("app.book", [7], after=Ids(((ids[-1], 1),) if is_dependent else ()))
+    world.check_end()
+    assert world.starts_of(7) == ids
+
+
+def test_a_task_that_becomes_due_in_a_pause_keeps_its_turn(monkeypatch):
+    never_fails(monkeypatch)
+    world = ValueWorld(1, {"app.book": ORDERED}, nodes=1)
+    monkeypatch.setattr(world.log, "append", lambda batches: world.log.append_to([(0, *batches)]))
+    world.propose((PutQueue("default", True),))
+    ids = world.put("app.book", [7], due_ms=world.wall_ms + 500) + world.put("app.book", [7, 7])
+    world.work(10)
+    world.propose((PutQueue("default", False),))
+    world.check_end()
+    assert world.starts_of(7) == ids

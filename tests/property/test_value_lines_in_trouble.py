@@ -298,16 +298,17 @@ def test_large_tasks_that_wait_for_a_load_do_not_keep_the_room_that_the_load_nee
 def test_a_line_goes_on_if_a_former_owner_has_given_a_place_to_a_task_in_its_middle(monkeypatch):
     never_fails(monkeypatch)
     world = ValueWorld(1, {"app.book": ORDERED}, nodes=1, values=m.ValueSettings(idle_ms=300))
-    world.propose((PutQueue("default", True),))
     first, second, third, fourth = world.put("app.book", [7] * 4)
+    world.nodes["n1"].answer_all()
+    world.propose((PutQueue("default", True),))
     world.work(1)
     (found,) = world.log.find(third)
-    key = world.ledger.values.places[first].key
+    (key,) = value_keys(ORDERED, "app.book", found.batch.bodies)
     admit = Admit(ids_of([third]), "app.book", ORDERED, key, found.partition, (found.offset,), ())
-    world.propose((Cancel(ids_of([first, second]), "a person"), admit))
+    world.propose((Cancel(ids_of([second]), "a person"), admit))
     world.propose((PutQueue("default", False),))
     world.work(15)
-    assert world.starts_of(7) == [third, fourth]
+    assert world.starts_of(7) == [first, third, fourth]
 
 
 @pytest.mark.parametrize("are_stored", [True, False])

@@ -212,7 +212,7 @@ def test_a_task_with_an_order_is_found_by_its_value_whatever_it_waits_for(log: L
         log.delays.defer([Deferral(place.partition, place.base, NOW_MS, RUN, ordered)])
     assert log.delays.lines(place.partition, [line, other]) == LinesInStore(set(), {line}, False)
     assert (log.delays.counts(), len(everything(log))) == ({place.partition: 2}, 1)
-    assert reserved(until_ms=NOW_MS - 1) == []
+    assert reserved(until_ms=NOW_MS - 1) == [(0, NOW_MS)]
     assert reserved(LogPosition(place.partition, place.base + 1)) == [(0, NOW_MS)]
     for due_ms in (NOW_MS - 5, when_executed(7, False), line + 1):
         log.delays.move([tasks], due_ms)

@@ -516,9 +516,13 @@ class Storm(World):
             assert not early, f"{early} have overtaken {task_id}"
 
     def waited_longer(self, task_id, other_id):
-        """Whether the task was still waiting for its time or its parent when the other could start."""
+        """Whether the task was still waiting for its time or its parent when the other got its turn."""
         task, other = self.tasks[task_id], self.tasks[other_id]
         ready_at = max([self.submitted_at[other_id], *map(self.parents_ended.get, other.after)])
+        if self.rule(task_id).ordered:  # the other got its turn only when the task before it had ended
+            starts = [each for each, _ in self.started if self.line_of[each] == self.line_of[task_id]]
+            before = set(starts[: starts.index(other_id)]) - self.revived
+            ready_at = max([ready_at, *(self.parents_ended.get(each) or 0 for each in before)])
         return task.due_ms > max(other.submitted_ms, other.due_ms) or any(
             each in self.revived or self.parents_ended[each] > ready_at for each in task.after
         )

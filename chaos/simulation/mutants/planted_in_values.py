@@ -84,7 +84,7 @@ _IN_COORDINATOR = (
     _plant(
         "reservation-ignored",
         "a task starts before an earlier one whose wait is over, and which is still in the store",
-        edit(ValueLoads, "_is_in_the_way", "row = reservation.row", "return False"),
+        edit(ValueLines, "is_waiting", "due_ms = reservation.row.due_ms", "return True"),
     ),
     _plant(
         "absent-task-overtaken",

@@ -162,7 +162,7 @@ class Customers:
                     await clients.revive(task_id)
             elif choice < 0.6 and not self.world.options.long_lives:
                 self.expected.repeating(batch)
-                await clients.append(batch)  # a program that has lost the answer
+                await self._repeat(batch)
             elif choice < 0.8 and batch.due_ms:
                 self.expected.tasks[task_id].was_rescheduled = True
                 await self._postponer.reschedule(
@@ -171,6 +171,13 @@ class Customers:
             elif choice > 0.9 and await clients.pause(batch.queue):
                 await asyncio.sleep(0.5 * draw.random())
                 await clients.resume(batch.queue)
+
+    async def _repeat(self, batch: TaskBatch) -> None:
+        """Does what a program does that has lost the answer. The log keeps no second copy of a delayed task."""
+        if batch.due_ms:
+            self.world.seen_appended(lambda: self.world.log.append_new([batch]))
+        else:
+            await self.clients.append(batch)
 
     async def _retry_or_close(self, task_id: TaskId) -> None:
         if self.random.random() < 0.5:
