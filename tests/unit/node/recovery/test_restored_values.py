@@ -15,6 +15,7 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Claim, Leave, Outcome, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.ledger_driver import run_of
@@ -57,6 +58,24 @@ def test_a_task_that_was_parked_in_the_lost_time_holds_back_its_value(
     restored.log.park([ParkedTask(kind, FIRST, encode_task(message(rule)), "it failed", COPIED_MS)])
     restored.recover()
     assert admit(restored, SECOND, rule) is answer
+
+
+def test_a_parked_task_that_a_person_frees_during_the_recovery_stays_free(
+    restored: Restored, monkeypatch
+) -> None:
+    driver, task = restored.driver, message(ORDERED)
+    (place,) = restored.log.append([task])
+    restored.log.commit({place.partition: place.base + 1})
+    restored.log.park([ParkedTask("suspect", FIRST, encode_task(task), "in doubt", COPIED_MS)])
+    restore_parked = Recovery._restore_parked
+
+    async def then_rule(recovery, partition):
+        await restore_parked(recovery, partition)
+        driver.do(Rule(run_of(FIRST), Verdict.NOT_EXECUTED, "ann"))
+
+    monkeypatch.setattr(Recovery, "_restore_parked", then_rule)
+    restored.recover()
+    assert driver.ledger.describe(FIRST).state == "waiting"
 
 
 @pytest.mark.parametrize(("rule", "is_dead"), [(ORDERED, False), (ORDERED, True), (UNIQUE, False)])
