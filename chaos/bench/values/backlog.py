@@ -7,8 +7,9 @@ because a process seldom gives memory back.
 from __future__ import annotations
 
 import time
+from itertools import pairwise
 
-from oncekeeper.chaos.bench.counting import check_not_twice, effects
+from oncekeeper.chaos.bench.counting import check_once, effects, wait_for_count
 from oncekeeper.chaos.bench.measure import BenchPlan, BenchRow
 from oncekeeper.chaos.bench.nodes import BenchNodes
 from oncekeeper.chaos.bench.processes import MB, peak_rss
@@ -20,8 +21,6 @@ READ_S_MAX = 600.0
 
 
 def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
-    """The tasks run for at most the time of all rounds. Those that have not run by then stay in the log."""
-
     def peak_mb() -> float:
         return round(sum(map(peak_rss, nodes.living_pids())) / MB, 1)
 
@@ -30,14 +29,21 @@ def backlog(plan: BenchPlan, nodes: BenchNodes, count: int) -> BenchRow:
     values_app.waiting.submit_many((number, number) for number in range(first, first + count))
     eventually("the nodes have read all tasks", nodes.have_read_all, READ_S_MAX, 0.5)
     paused_mb = peak_mb()
-    began = time.perf_counter()
+    times = [time.perf_counter()]
     nodes.api.act(f"{queue}/resume")
-    while (ran := effects() - first) < count and time.perf_counter() < began + plan.rounds * plan.live_s:
-        time.sleep(0.01)
-    rate, running_mb = round(ran / (time.perf_counter() - began)), peak_mb()
-    check_not_twice(first)
+    for part in (count // 2, count):
+        wait_for_count(lambda: effects() - first, part, "effects", nodes.refuse_ends)
+        times.append(time.perf_counter())
+    rates, running_mb = [round(count / 2 / (end - start)) for start, end in pairwise(times)], peak_mb()
+    check_once(first, count)
     return BenchRow(
         f"{count:,} values with an ordered task each: highest RSS of {plan.nodes} nodes together",
-        f"{paused_mb:.0f} MB while paused, then {running_mb:.0f} MB; {ran:,} ran at {rate:,}/s",
-        {"paused_mb": paused_mb, "running_mb": running_mb, "ran": ran, "tasks_s": rate},
+        f"{paused_mb:.0f} MB while paused, then {running_mb:.0f} MB; "
+        f"the halves ran at {rates[0]:,} and {rates[1]:,}/s",
+        {
+            "paused_mb": paused_mb,
+            "running_mb": running_mb,
+            "ran": count,
+            "tasks_s": round(count / (times[2] - times[0])),
+        },
     )
