@@ -51,7 +51,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     away: set[int] = set()
     """The offsets of tasks that were read, and have neither come to the line nor been stored or ended."""
     passed: tuple[Reservation, ...] = ()
-    """The reservations below ``cleared_to``, as far as they may end next."""
+    """The reservations on which ``cleared_to`` rests. Of those for a time, the soonest stands for all."""
     writing: dict[int, int] = {}
     """How many writes to the store are under way for the pieces at each offset."""
     load_to: int | None = None
@@ -148,7 +148,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
 
     def forget_passed(self) -> None:
         if self.passed:
-            self.cleared_to, self.passed = min(self.cleared_to, self.passed[0].offset), ()
+            self.cleared_to, self.passed = 0, ()
 
     def written(self, offset: int) -> None:
         if left := self.writing.pop(offset) - 1:

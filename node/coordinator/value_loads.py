@@ -18,7 +18,7 @@ from itertools import groupby, islice
 
 from attrs import define
 
-from oncekeeper.log.delay_port import Delayed, Reservation, shelf_of, waits_for_value
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, shelf_of, waits_for_value
 from oncekeeper.node.coordinator.delays import Delays, DueEntry
 from oncekeeper.node.coordinator.due_queue import part_of
 from oncekeeper.node.coordinator.messages import ValueSettings
@@ -142,7 +142,7 @@ class ValueLoads:
         found = store.take_in_hand((*reached, *event.holders), load.epoch)
         for number, known_to in ends.items():
             line = owned.lines[number]
-            self._clear(line, known_to, *event.reserved.get(number, (ALL, [])), store)
+            self._clear(line, known_to, event, store)
             self._lines.touch(line)
         for row in locked:
             if (line := owned.lines[row.line]).head is None:
@@ -151,21 +151,19 @@ class ValueLoads:
             self._swept(owned, owned.shelves[shelf_of(load.sweep[0])], event.swept, store)
         return found
 
-    def _clear(
-        self, line: ValueLine, known_to: int, cleared_to: int, reservations: list[Reservation], store: Delays
-    ) -> None:
+    def _clear(self, line: ValueLine, known_to: int, event: LinesLoaded, store: Delays) -> None:
         """Lets the line go on up to the first reservation that is in the way."""
+        cleared_to, reservations = event.reserved.get(line.number, (ALL, ()))
         passed = []
         for each in reservations:
             if waits_for_value(each.row.due_ms):
                 if any(store.not_in_hand([part_of(each.row, each.offset, 1)])):
                     known_to = min(known_to, each.offset)  # a former owner may have moved it there
-            elif self._lines.is_waiting(each):
-                passed.append(each)
+            elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
+                passed.append(each)  # if its time has come since the load, the line is loaded again
             else:
                 store.hurry(each.row)
-                cleared_to, line.rests_to = each.offset, 0
-                break
+                cleared_to, line.rests_to = min(cleared_to, each.offset), 0
         line.passed = tuple(passed)
         line.loaded(known_to, cleared_to)
 

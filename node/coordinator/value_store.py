@@ -88,7 +88,7 @@ def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
     reached = {each.number: each.end for each in load.lines}
     for wanted, (some, end) in zip(listed, _listed(store, load, listed), strict=True):
         some, ends[wanted.number] = _first_tasks(some, end, wanted.tasks_max)
-        reached[wanted.number] = max([wanted.end, *(row.end for row in some)])
+        reached[wanted.number] = min(max([wanted.end, *(row.end for row in some)]), ends[wanted.number])
         rows += some
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
