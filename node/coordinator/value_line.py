@@ -88,7 +88,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         self.tasks += entry.piece.count
 
     def take(self, count: int) -> list[InLine]:
-        """Takes out up to ``count`` tasks from the head on, as long as they can go into one request."""
+        """Takes out up to ``count`` tasks from the head on, as long as they have its handler and value."""
         entries, taken, whole = self.entries, [], 0
         first, sure_to = entries[0], self.sure_to
         for entry in entries:
@@ -96,8 +96,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
             some = min(count, piece.count, sure_to - piece.offset)
             if some <= 0 or entry.key != first.key or piece.batch.handler != first.piece.batch.handler:
                 break
-            if taken and is_keyed(piece) != is_keyed(first.piece):
-                break
+            if first.rule.debounce_ms and is_keyed(piece) != is_keyed(first.piece):
+                break  # they would go into two commands, in any order
             taken.append(entry.part(0, some))
             count -= some
             self.tasks -= some
