@@ -122,6 +122,7 @@ class Look(msgspec.Struct):
     in_vain: int = 0  # those of them that cannot go on, because another task holds up the process
     next_s: float = math.inf  # until one of them exceeds it
     cancelled: int = 0  # coroutines that have exceeded it, and still run
+    interrupted: int = 0  # the same, with the threads
     to_cancel: list[tuple[int, int]] = []  # those that must be cancelled now: (cell, start time)
     is_silent: bool = False
     """A task keeps Python's interpreter lock, so no other task of its process can go on."""
@@ -243,6 +244,7 @@ class Slot:
                 self.ailing = f"a task of {handed.work.handler} was stopped"
             if handed.info.is_async:
                 found.cancelled += 1
+            found.interrupted += not self.is_single
             if not self.is_single and position not in handed.timed_out:
                 found.to_cancel.append((cell, started_ns))
             handed.timed_out.update(range(len(handed.told)) if position == SOME_POSITION else (position,))

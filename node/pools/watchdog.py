@@ -135,11 +135,11 @@ class WorkerWatchdog:
             if slot.is_single and slot.tasks > 1:
                 self._on_dead(slot, list(slot.not_started(process.pid)))
             slot.quiet_looks = 0 if is_busy else slot.quiet_looks + 1
-            nothing_else = hung == slot.tasks and not found.cancelled
+            nothing_else = hung == slot.tasks and not found.interrupted
             if hung and found.is_silent:
                 process.kill(f"{slot.ailing}, and lets no other task of its process run", "ttr")
-            # Give ended tasks some time to be reported, because their results would be lost, and give cancelled
-            # coroutines some time to clean up.
+            # Give ended tasks some time to be reported, because their results would be lost, and give interrupted
+            # tasks some time to clean up.
             if slot.quiet_looks and (
                 nothing_else or (hung and slot.is_single) or slot.quiet_looks * SCAN_S_MIN > LAST_WORDS_S
             ):
