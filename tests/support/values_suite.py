@@ -37,6 +37,20 @@ def test_accounts_keep_their_order_when_a_node_is_killed(stage: Stage) -> None:
 
 
 @pytest.mark.nightly
+def test_tasks_that_come_after_the_first_of_their_account_keep_their_turn(stage: Stage) -> None:
+    accounts = [f"chained-{number}" for number in range(ACCOUNTS)]
+    for account, first in zip(accounts, stage.submit("deposit", accounts, mishap="wait"), strict=True):
+        stage.submit("withdraw", [account] * 2, after=first)
+    stage.submit("deposit", accounts, "key")
+    eventually("the first task of each account runs", lambda: all(map(stage.starts, accounts)))
+    with stage.without("kill", "n2"):
+        stage.submit("deposit", accounts, "single")
+        for account in accounts:
+            stage.open(account)
+    stage.check()
+
+
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_all_rules_hold_for_all_ways_of_submitting_while_nodes_come_and_go(stage: Stage) -> None:
     cluster = stage.cluster
@@ -169,10 +183,10 @@ RULES = {
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("none", "ordered"), ("rare", "none"), ("rare", "limited"), ("rare", "by name"), ("rare", "unique")],
+    [("none", "ordered"), ("rare", "limited"), ("rare", "by name"), ("rare", "unique")],
 )
 def test_new_code_changes_the_rule_of_a_backlog(stage: Stage, old: str, new: str) -> None:
-    """Nodes follow their own code, whatever rule a task was submitted with."""
+    """Nodes follow their own code, if its rule promises no less than the one that a task carries."""
     cluster, values = stage.cluster, [f"{old}-{new}-{number}" for number in range(3)]
 
     def deploy(rule: str, *groups: tuple[str, ...]) -> None:
