@@ -39,7 +39,7 @@ def usual(value: object, form: object) -> object:
         return [usual(item, _of(form, str(at))) for at, item in enumerate(value)]
     elif type(value) is dict:
         for tag, name in (("$type", "value"), ("__type__", "__value__")):
-            if name in value and type(value.get(tag)) is str and value[tag] in _OF_TAGS:
+            if value.keys() - {"zone"} == {tag, name} and type(value[tag]) is str and value[tag] in _OF_TAGS:
                 return {
                     tag: value[tag].removeprefix("frozen"),
                     name: usual(value[name], _OF_TAGS[value[tag]]),

@@ -73,3 +73,10 @@ def test_a_text_is_not_taken_for_a_time_or_a_number():
 
     texts = [NOON.isoformat(), IN_BERLIN.isoformat(), "1.5", "1.50"]
     assert len(set(keys_of(refresh, [(each,) for each in texts])[1])) == 4
+
+
+def test_a_dict_that_only_looks_like_a_tagged_value_counts_whole():
+    def refresh(what: dict) -> None: ...
+
+    calls = [({"$type": "set", "value": [1], "name": name},) for name in "ab"]
+    assert len(set(keys_of(refresh, calls)[1])) == 2
