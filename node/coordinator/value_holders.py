@@ -50,7 +50,7 @@ class ValueHolders:
             self._sought_before, self._sought = self._sought, {}
         changed: dict[ValueRule, list[TaskId]] = {}
         for place in self._rest[-STEP_PLACES:]:
-            if place.partition in self._lines.owned and place.id in self._ledger.values.places:
+            if place.partition in self._lines.owned and self._ledger.values.places.get(place.id) is place:
                 if (rule := self._new_rule(place)) is not None:
                     changed.setdefault(rule, []).append(place.id)
                 if self._could_go_on(place, wall_ms):
