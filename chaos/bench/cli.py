@@ -66,7 +66,7 @@ def bench(
             help="Also connect N workers that only pretend to run tasks.",
         ),
     ] = 0,
-    quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in about a minute.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Less of everything, in a few minutes.")] = False,
     dir: Annotated[
         Path | None, typer.Option("--dir", help="Work there, and keep it; by default a temporary directory.")
     ] = None,

@@ -122,7 +122,7 @@ class Look(msgspec.Struct):
     in_vain: int = 0  # those of them that cannot go on, because another task holds up the process
     next_s: float = math.inf  # until one of them exceeds it
     cancelled: int = 0  # coroutines that have exceeded it, and still run
-    interrupted: int = 0  # the same, with the threads
+    interrupted: int = 0  # coroutines and threads that were told to stop, and still run
     to_cancel: list[tuple[int, int]] = []  # those that must be cancelled now: (cell, start time)
     is_silent: bool = False
     """A task keeps Python's interpreter lock, so no other task of its process can go on."""

@@ -165,6 +165,7 @@ class Recovery:
     finished: Callable[[Ids], Awaitable[list[Finished]]] | None = None
     """Asks the history in PostgreSQL, if there is one, which of these tasks have finished."""
     _parked: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
+    """The dead letters and held suspects that the log has."""
     _found: ExecutedSet = field(default_factory=lambda: ExecutedSet(0))
     """The tasks that still wait somewhere in the log."""
     _submitted_ms: RunMap[int] = field(default_factory=RunMap)

@@ -457,8 +457,7 @@ Command = (
     Join | Heartbeat | Leave | Advance | RaiseVersion | StartIds | AllocateIds | Claim | Settle | Testify | Rule
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
-    | ChangeRule
-    | KeepKeys | Abandon
+    | KeepKeys | Abandon | ChangeRule
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 
