@@ -14,7 +14,7 @@ from aiohttp import web
 from oncekeeper.console.requests import PERSON, RequestRefused, decode, reply
 from oncekeeper.console.store import Deed, Store
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.operations.needs import Need, can_be_gone, name_of
+from oncekeeper.node.views.attention.needs import Need, can_be_gone, name_of
 
 NEVER = ("quorum", "partition", "suspects", "stuck")
 """Kinds of needs that cannot be put aside, because tasks are lost or stand still until a person acts."""

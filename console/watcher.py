@@ -20,7 +20,7 @@ from oncekeeper.console.aside import Aside
 from oncekeeper.console.node_client import NodeClient
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.operations.needs import (
+from oncekeeper.node.views.attention.needs import (
     CAUSE_HOURS,
     Causes,
     KnownCause,

@@ -18,7 +18,7 @@ import msgspec
 from oncekeeper.console.store import Store
 from oncekeeper.console.watcher import Picture, Watcher
 from oncekeeper.message.times import wall_ms
-from oncekeeper.node.operations.needs import Need, can_be_gone, name_of
+from oncekeeper.node.views.attention.needs import Need, can_be_gone, name_of
 
 HOLD_MS = 10_000
 """How long a need must last, or be gone, before the webhook is told. So a node that restarts wakes nobody."""

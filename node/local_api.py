@@ -30,11 +30,11 @@ from oncekeeper.node.history.store import HistoryStore
 from oncekeeper.node.node import Node
 from oncekeeper.node.operations.change_schedules import schedule_keys
 from oncekeeper.node.operations.shared_submits import SharedSubmits
-from oncekeeper.node.operations.stalls import StallWatch
-from oncekeeper.node.operations.why import STUCK
 from oncekeeper.node.pools.events import HandlerStats, WorkerStartError
 from oncekeeper.node.pools.pulled import PulledTasks
 from oncekeeper.node.telemetry.stall import told
+from oncekeeper.node.views.attention.stalls import StallWatch
+from oncekeeper.node.views.task.why import STUCK
 from oncekeeper.raft.ledger.commands import AllocateIds, Answer, Command, Extend
 from oncekeeper.raft.members import Members, MembersChange, encode_change
 from oncekeeper.raft.messages import MEMBERS
@@ -180,7 +180,7 @@ class LocalNodeApi:
 
     def flow(self) -> FlowStatus:
         node = self._node
-        lanes = node.coordinator.lanes
+        lanes = node.coordinator.scheduling.lanes
         times = {name: lanes.learned.explained(name) for name in self.handlers}
         return FlowStatus(dict(node.parts.slots), lanes.by_queue(), times)
 

@@ -22,12 +22,12 @@ from oncekeeper.node.api import Unavailable
 from oncekeeper.node.chaos_hooks import CrashPoint, UnseenTasks
 from oncekeeper.node.cluster.supervisor import EXIT_BAD_CONFIG
 from oncekeeper.node.code.deployer import Deployer
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.dependents import ended_by
-from oncekeeper.node.coordinator.flows import FlowWalks
-from oncekeeper.node.coordinator.limit_gate import too_many_reserved
-from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.scheduling.limit_gate import too_many_reserved
+from oncekeeper.node.coordinator.waiting.dependents import ended_by
+from oncekeeper.node.coordinator.waiting.flows import FlowWalks
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.economy_watch import EconomyWatch
@@ -42,8 +42,6 @@ from oncekeeper.node.effects.wake_pacer import WakePacer
 from oncekeeper.node.history.entry_times import EntryTimes
 from oncekeeper.node.history.model import recorded
 from oncekeeper.node.leader.jobs import LeaderJobs
-from oncekeeper.node.operations.served_queues import unknown_queue
-from oncekeeper.node.operations.wait import SettledWaiters
 from oncekeeper.node.pools.events import (
     HandlersChanged,
     PoolEvent,
@@ -70,6 +68,8 @@ from oncekeeper.node.shutdown import Shutdown
 from oncekeeper.node.telemetry.outcome_logger import OutcomeLogger
 from oncekeeper.node.telemetry.task_output import TaskOutputs
 from oncekeeper.node.telemetry.value_logger import ValueLogger
+from oncekeeper.node.views.task.served_queues import unknown_queue
+from oncekeeper.node.views.task.wait import SettledWaiters
 from oncekeeper.raft.ledger.commands import (
     Deleted,
     Effects,

@@ -15,7 +15,7 @@ from typing import Any
 
 from attrs import define
 
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.position_committer import PositionCommitter
 from oncekeeper.node.leader.jobs import LeaderJobs

@@ -21,7 +21,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from tests.support.searches import IS_WHOLE
 
 TaskSlice.checks_moves = True

@@ -84,8 +84,9 @@ def pulled_lane(handler: str) -> str:
 
 
 COMPUTING = "computing"
-"""The lane of I/O handlers that were found to compute (node/coordinator/learned_classes.py). Their tasks run on
-threads, too, but in processes of their own, because only one thread of a process at a time can run Python code."""
+"""The lane of I/O handlers that were found to compute (node/coordinator/scheduling/learned_classes.py). Their
+tasks run on threads, too, but in processes of their own, because only one thread of a process at a time can run
+Python code."""
 COMPUTING_AHEAD = 2
 """How many more tasks may be claimed for this lane than it runs. One extra task is ready when a process becomes
 free, because the ledger may answer slowly. The second is needed because long tasks are never claimed for the last

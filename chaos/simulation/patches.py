@@ -14,9 +14,9 @@ import msgspec
 import oncekeeper.dedup.key_generation
 import oncekeeper.message.times
 import oncekeeper.node.chaos_hooks
-import oncekeeper.node.coordinator.delays
-import oncekeeper.node.coordinator.dependents
-import oncekeeper.node.coordinator.limit_gate
+import oncekeeper.node.coordinator.scheduling.limit_gate
+import oncekeeper.node.coordinator.waiting.delays
+import oncekeeper.node.coordinator.waiting.dependents
 import oncekeeper.node.effects.proposer
 import oncekeeper.node.leader.merge_lister
 import oncekeeper.node.leader.schedule_firer
@@ -41,9 +41,9 @@ from oncekeeper.chaos.simulation.machines.workers import (
 )
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT, LONG_PAUSE, RunOptions
 from oncekeeper.dedup.bloom import BloomFilter
-from oncekeeper.node.coordinator import value_shelf
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, ValueSettings
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, ValueSettings
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting import value_shelf
 from oncekeeper.node.node import Node
 from oncekeeper.raft.ledger import value_table
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -127,7 +127,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.operations.reschedule, "HOLD_MS", 2_500),
         (oncekeeper.node.operations.reschedule, "TELL_S", 3.4),
         (oncekeeper.node.operations.reschedule, "ASK_PEER_MS", 700),
-        (oncekeeper.node.coordinator.limit_gate, "START_WITHIN_MS_MAX", 1_500),
+        (oncekeeper.node.coordinator.scheduling.limit_gate, "START_WITHIN_MS_MAX", 1_500),
         (oncekeeper.node.leader.version_raiser, "LOOK_MS", 200),
         (oncekeeper.node.leader.merge_lister, "PASS_S", 0.05),
         (oncekeeper.node.leader.schedule_firer, "BACKLOG_MAX", BACKLOG_MAX),
@@ -147,9 +147,9 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
     # Tasks with at least this delay go to the log's store of delayed tasks. In some runs the delay is short, and in
     # some of these runs retries go to the store, too.
     store_from_ms = HAND_ON_MS[seed % len(HAND_ON_MS)]
-    places.append((oncekeeper.node.coordinator.delays, "HAND_ON_MS", store_from_ms))
+    places.append((oncekeeper.node.coordinator.waiting.delays, "HAND_ON_MS", store_from_ms))
     if seed % 4 == 3:
-        places.append((oncekeeper.node.coordinator.delays, "RETRY_HAND_ON_MS", store_from_ms))
+        places.append((oncekeeper.node.coordinator.waiting.delays, "RETRY_HAND_ON_MS", store_from_ms))
     if seed % 3:  # otherwise hardly any fault would last long enough for a proposal to be repeated
         places.append((oncekeeper.node.effects.proposer, "ASK_MS", 500))
     bounds: dict[str, Any] = {}
@@ -170,7 +170,7 @@ def patched(seed: int, options: RunOptions) -> Iterator[None]:
         (oncekeeper.node.node, "CoordinatorSettings", functools.partial(CoordinatorSettings, **bounds))
     )
     # Dependents go to the store after this time, or nearly at once.
-    places.append((oncekeeper.node.coordinator.dependents, "HERE_MS", (500, 50)[seed // 6 % 2]))
+    places.append((oncekeeper.node.coordinator.waiting.dependents, "HERE_MS", (500, 50)[seed // 6 % 2]))
     if options.long_lives:
         # The ledger forgets dead and cancelled tasks after seconds instead of weeks, and, if a queue stays paused,
         # also executed keyed tasks. In the same time the leader checks all parked tasks several times.

@@ -13,10 +13,10 @@ from typing import Generic, Protocol, TypeVar, assert_never
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import children_of
 from oncekeeper.log.tables.log import TableLog
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.delays import answer_of_store
-from oncekeeper.node.coordinator.flows import FlowWalks
+from oncekeeper.node.coordinator.waiting.delays import answer_of_store
+from oncekeeper.node.coordinator.waiting.flows import FlowWalks
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Answer, Command, Fact
 from oncekeeper.raft.ledger.ledger import Ledger

@@ -12,13 +12,13 @@ from oncekeeper.log.children import Children, children_of
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
 from oncekeeper.message.flows import after_texts
-from oncekeeper.node.coordinator.dependents import look_before
-from oncekeeper.node.coordinator.flow_walk import Flow, FlowState, FlowWalk, before_as_walked
-from oncekeeper.node.coordinator.flows import flow_of
-from oncekeeper.node.operations.limits_of_task import limit_in_the_way
-from oncekeeper.node.operations.lookup import ended_by, state_of
-from oncekeeper.node.operations.task_facts import Awaited, Facts, LogEntryRef, lead_of, with_lead
-from oncekeeper.node.operations.value_of_task import debounced_until, value_of
+from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState, FlowWalk, before_as_walked
+from oncekeeper.node.coordinator.waiting.dependents import look_before
+from oncekeeper.node.coordinator.waiting.flows import flow_of
+from oncekeeper.node.views.task.limits_of_task import limit_in_the_way
+from oncekeeper.node.views.task.lookup import ended_by, state_of
+from oncekeeper.node.views.task.task_facts import Awaited, Facts, LogEntryRef, lead_of, with_lead
+from oncekeeper.node.views.task.value_of_task import debounced_until, value_of
 from oncekeeper.raft.ledger.commands import Outcome
 
 Known = Handle[Any] | TaskId | str

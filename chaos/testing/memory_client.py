@@ -18,10 +18,10 @@ from oncekeeper.errors import InvalidTask, Refused, ResultLost, ResultTimeout, T
 from oncekeeper.log.port import ReturnMark, TaskLog
 from oncekeeper.message.envelope import TaskBatch, time_text
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.operations.first_tasks import open_task
-from oncekeeper.node.operations.lookup import finished_attempt
-from oncekeeper.node.operations.summary import summary
-from oncekeeper.node.operations.why import story
+from oncekeeper.node.views.task.first_tasks import open_task
+from oncekeeper.node.views.task.lookup import finished_attempt
+from oncekeeper.node.views.task.summary import summary
+from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds
 from oncekeeper.submits.id_source import IdSource
 from oncekeeper.submits.unique import FirstIds

@@ -36,9 +36,9 @@ from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import OncekeeperError
 from oncekeeper.handle import Handle
 from oncekeeper.message.times import Duration, duration_ms
-from oncekeeper.node.operations.lookup import state_of
-from oncekeeper.node.operations.task_facts import Facts
-from oncekeeper.node.operations.why import story
+from oncekeeper.node.views.task.lookup import state_of
+from oncekeeper.node.views.task.task_facts import Facts
+from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.commands import Advance, PutQueue, Verdict
 from oncekeeper.submitter import Submitter
 from oncekeeper.worker.handlers import calls_of_app

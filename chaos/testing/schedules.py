@@ -19,7 +19,7 @@ from oncekeeper.errors import Refused, UnknownTask
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations import rule as operations

@@ -12,8 +12,8 @@ from oncekeeper.handlers import Handler
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ReturnMark
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.dependents import ended_by
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt, RecordedEvent, recorded
 from oncekeeper.node.leader import task_requeuer as sweeper
 from oncekeeper.raft.ledger.commands import (

@@ -16,7 +16,7 @@ less, and an equal part for each partition. Thus the oldest tasks of all partiti
     that came from the store     in the store             by another fetch
     that have waited in memory   go to the store first    by a fetch
 
-A line also has no room while its bodies take too much memory (body_room.py).
+A line also has no room while its bodies take too much memory (base/body_room.py).
 
 A task in the log holds the position of its partition. The next owner reads all tasks above it again, and the ledger
 must still know how they ended. So tasks that have waited for a day go to the store, too, and the position moves on.
@@ -28,14 +28,14 @@ from collections.abc import Iterable, Iterator
 
 from attrs import define, field
 
-from oncekeeper.node.coordinator.body_room import BodyRoom
-from oncekeeper.node.coordinator.delays import Delays
-from oncekeeper.node.coordinator.lanes import Lanes
-from oncekeeper.node.coordinator.left_tasks import LeftLine
-from oncekeeper.node.coordinator.limit_gate import LimitGate
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
-from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import LineName, TaskSlice, is_delayed, line_name
+from oncekeeper.node.coordinator.base.body_room import BodyRoom
+from oncekeeper.node.coordinator.base.left_tasks import LeftLine
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import LineName, TaskSlice, is_delayed, line_name
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.waiting.delays import Delays
 
 SLOW_PART = 16
 """A slow line gets 1 / SLOW_PART of the free room."""

@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from oncekeeper.log.delay_port import has_no_time
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.admissions import Admitting
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.pasts import by_past
+from oncekeeper.node.coordinator.base.settlements import Closing
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
 from oncekeeper.node.coordinator.dead_letters import under_own_ids
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.graces import grace_ms_of
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.pasts import by_past
-from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import SliceState, TaskSlice, gather_ids, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.commands import Answered, Cancel, Claim, Command, Outcome, PutClass, Settle, Span
 from oncekeeper.raft.ledger.limits import Scopes
@@ -84,7 +84,8 @@ class Claimer:
             yield self._state.fleet.look_ms
 
     def look_at_classes(self) -> None:
-        """Updates the class of each handler (learned_classes.py), and notes which handlers have stuck tasks."""
+        """Updates the class of each handler (scheduling/learned_classes.py), and notes which handlers have stuck
+        tasks."""
         self._learned += self._lanes.learn(self._ledger, self._state.now_ms)
         if self._state.now_ms >= self._stuck_look_ms:
             self._stuck_look_ms = self._state.now_ms + STUCK_MS

@@ -4,7 +4,7 @@
              ^         |           |          |
              +------ waiting <-----+----------+      waiting: claimed by another session, or due soon
              +---- store <- deferred      due later, or its queue is paused: the position passes the task,
-                                          and the store returns it when it may run (delays.py)
+                                          and the store returns it when it may run (waiting/delays.py)
                      suspect -> (testimony, check, policy: suspects.py) -> ready | settled
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
@@ -37,16 +37,16 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import LogPosition
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads, PartitionView
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.claimer import Claimer
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
-from oncekeeper.node.coordinator.flows import Flows
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads, PartitionView
 from oncekeeper.node.coordinator.reading import Reading
-from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
-from oncekeeper.node.coordinator.value_line import ValueLine
+from oncekeeper.node.coordinator.waiting.flows import Flows
+from oncekeeper.node.coordinator.waiting.value_line import ValueLine
 
 
 class Coordinator:

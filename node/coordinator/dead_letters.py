@@ -15,9 +15,9 @@ from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
 from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch, encode_task
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settlements import Closing
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import HandlerInfo
 
 

@@ -9,24 +9,24 @@ import msgspec
 
 from oncekeeper.dedup.pasts import PASTS_SINCE, Past
 from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
-from oncekeeper.node.coordinator.delays import is_far_retry
-from oncekeeper.node.coordinator.dependents import failed_before
-from oncekeeper.node.coordinator.fleet import SLOT
-from oncekeeper.node.coordinator.in_flight import Claiming
-from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.learned_classes import SHORT
-from oncekeeper.node.coordinator.pasts import by_past, divided, past_of
-from oncekeeper.node.coordinator.settlements import (
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.pasts import by_past, divided, past_of
+from oncekeeper.node.coordinator.base.settlements import (
     Closing,
     closings_of,
     end_before_start,
     is_unfit,
     make_work,
 )
-from oncekeeper.node.coordinator.slices import SpanReader, TaskSlice
+from oncekeeper.node.coordinator.base.slices import SpanReader, TaskSlice
+from oncekeeper.node.coordinator.dead_letters import UndecodableBatch, notices
+from oncekeeper.node.coordinator.in_flight import Claiming
+from oncekeeper.node.coordinator.intake import Intake
+from oncekeeper.node.coordinator.scheduling.fleet import SLOT
+from oncekeeper.node.coordinator.scheduling.learned_classes import SHORT
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.delays import is_far_retry
+from oncekeeper.node.coordinator.waiting.dependents import failed_before
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger.commands import Lost, Outcome, Result, Span
 from oncekeeper.worker.messages import Ended, HandlerInfo, Mode, Report

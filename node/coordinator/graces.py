@@ -5,7 +5,7 @@ docs/internals/pauses.md gives the reasons."""
 from __future__ import annotations
 
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.limits import Scopes

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 import msgspec
 
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.node.coordinator.admissions import Admitting
-from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.settlements import Closing
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.raft.ledger.limits import Scopes
 
 

@@ -12,13 +12,13 @@ from collections.abc import Iterable, Iterator
 
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import has_order
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.delays import due_by_message, is_far_retry, is_kept
-from oncekeeper.node.coordinator.forwarder import LOOK_MS
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.pasts import by_past, divided
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.joined_tasks import join_placed
-from oncekeeper.node.coordinator.pasts import by_past, divided
-from oncekeeper.node.coordinator.slices import JoinedSlice, SliceState, TaskSlice, is_keyed, share_out
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.delays import due_by_message, is_far_retry, is_kept
+from oncekeeper.node.coordinator.waiting.forwarder import LOOK_MS
 from oncekeeper.raft.ledger.commands import Outcome, Span
 from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX, ValuePlace
 

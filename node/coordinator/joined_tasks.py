@@ -10,7 +10,7 @@ queue.
 
 Joining must not change what users see:
 
-- each task keeps its header, its offset and its row in the store (``JoinedSlice`` in slices.py);
+- each task keeps its header, its offset and its row in the store (``JoinedSlice`` in base/slices.py);
 - only tasks that were stored at nearly the same time change places;
 - the second copy of a task is not joined, so it stays behind the first one;
 - tasks are not joined if their own times decide what happens to them: delayed ones, those of schedules,
@@ -27,7 +27,7 @@ import msgspec
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import waits_for_queue, waits_for_value
 from oncekeeper.message.firings import scheduled_ms
-from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
 """Tasks are joined if they were stored within this time."""

@@ -5,15 +5,15 @@ from __future__ import annotations
 
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.port import Fetched, Gap
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.body_room import weight_of
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.body_room import weight_of
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.dead_letters import batch_of
-from oncekeeper.node.coordinator.delays import DueEntry
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.joined_tasks import join
-from oncekeeper.node.coordinator.second_copies import may_have_copies
-from oncekeeper.node.coordinator.slices import TaskSlice
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.waiting.delays import DueEntry
+from oncekeeper.node.coordinator.waiting.second_copies import may_have_copies
 
 
 class Reading:

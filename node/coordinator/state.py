@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import itertools
 
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.admissions import Admissions
 from oncekeeper.node.coordinator.backlog import Backlog
-from oncekeeper.node.coordinator.body_room import BodyRoom
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.body_room import BodyRoom
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.settlements import Closings
+from oncekeeper.node.coordinator.base.slices import Left, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import Parking
-from oncekeeper.node.coordinator.delays import Delays
-from oncekeeper.node.coordinator.dependents import Dependents
-from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings
-from oncekeeper.node.coordinator.fleet import Fleet
-from oncekeeper.node.coordinator.forwarder import Forwarder
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
-from oncekeeper.node.coordinator.lanes import Lanes
-from oncekeeper.node.coordinator.limit_gate import LimitGate
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
 from oncekeeper.node.coordinator.other_apps import OtherApps
-from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.second_copies import SecondCopies
-from oncekeeper.node.coordinator.settlements import Closings
-from oncekeeper.node.coordinator.slices import Left, TaskSlice
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.stops import Stops
 from oncekeeper.node.coordinator.suspects import Suspects
-from oncekeeper.node.coordinator.value_holders import ValueHolders
-from oncekeeper.node.coordinator.value_lines import ValueLines
-from oncekeeper.node.coordinator.value_loads import ValueLoads
+from oncekeeper.node.coordinator.waiting.admissions import Admissions
+from oncekeeper.node.coordinator.waiting.delays import Delays
+from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
+from oncekeeper.node.coordinator.waiting.second_copies import SecondCopies
+from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
+from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
+from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.coordinator.working import Working
 
 

@@ -8,8 +8,8 @@ worker.
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import TaskId, ids_of
-from oncekeeper.node.coordinator.messages import LedgerReads
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.raft.ledger.commands import Outcome
 
 

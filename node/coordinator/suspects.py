@@ -35,12 +35,12 @@ from attrs import define, field
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads
+from oncekeeper.node.coordinator.base.pasts import by_past, divided
+from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
+from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.other_apps import OtherApps
-from oncekeeper.node.coordinator.pasts import by_past, divided
-from oncekeeper.node.coordinator.settlements import make_work, retry_delay_ms
-from oncekeeper.node.coordinator.slices import Left, SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
 

@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.settlements import Closing
-from oncekeeper.node.coordinator.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.settlements import Closing
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.worker.messages import Ended, Report, Work
 
 STUCK_MS: Final = 250

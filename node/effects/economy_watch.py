@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from attrs import define
 
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.raft.ledger.commands import Effects, MergeEnded, ScheduleChanged, TasksMerged, ValuesFreed
 from oncekeeper.raft.ledger.ledger import Ledger

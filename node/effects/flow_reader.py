@@ -1,4 +1,4 @@
-"""Performs WalkFlows (node/coordinator/flows.py): reads the lists of children that the walks ask for."""
+"""Performs WalkFlows (node/coordinator/waiting/flows.py): reads the lists of children that the walks ask for."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from attrs import define
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import Children, children_of
-from oncekeeper.node.coordinator.flows import FlowsWalked, FlowWalks, WalkFlows
+from oncekeeper.node.coordinator.waiting.flows import FlowsWalked, FlowWalks, WalkFlows
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.ports import Clock, LogPart
 from oncekeeper.sql.outbox_look import OutboxLook

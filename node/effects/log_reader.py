@@ -13,7 +13,7 @@ from oncekeeper.errors import LogUnusable
 from oncekeeper.log.partitioning import MARKED_TASKS_MAX, ROW_BYTES_MAX
 from oncekeeper.log.port import READ_ITEMS_MAX, Fetched, Item, bytes_of
 from oncekeeper.message.envelope import BATCH_TASKS_MAX
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.effects.wake_pacer import WakePacer

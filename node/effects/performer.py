@@ -20,9 +20,9 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.log.port import MovableLog, ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import TaskSlice, share_out
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.slices import TaskSlice, share_out
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.flow_reader import FlowReader
 from oncekeeper.node.effects.log_reader import LogReader

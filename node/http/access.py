@@ -15,7 +15,7 @@ from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import QUEUES, ROLE, WHO, ActBody, EpochMs
 from oncekeeper.node.http.schedules import DeleteQuery
 from oncekeeper.node.operations.access import give_access, take_access
-from oncekeeper.node.operations.texts import when
+from oncekeeper.node.views.task.texts import when
 
 Role = Literal["metrics", "submit", "pull", "view", "operate", "deploy", "worker", "admin"]
 Queues = Annotated[list[str], Meta(description="of the role `worker`: its queues; empty: all")]

@@ -10,7 +10,7 @@ from oncekeeper.node.http.errors import ErrorsQuery, get_errors
 from oncekeeper.node.http.requests import LocalQuery
 from oncekeeper.node.http.status import get_status
 from oncekeeper.node.http.suspects import SuspectsQuery, get_suspects
-from oncekeeper.node.operations.needs import (
+from oncekeeper.node.views.attention.needs import (
     CAUSE_HOURS,
     COMMANDS,
     Causes,
@@ -20,7 +20,7 @@ from oncekeeper.node.operations.needs import (
     SuspectList,
     needs,
 )
-from oncekeeper.node.operations.queues import list_queues
+from oncekeeper.node.views.counts.queues import list_queues
 
 
 class NeedRow(Need, frozen=True):

@@ -10,7 +10,7 @@ from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.history.sums import LocalSums, PeriodName
 from oncekeeper.node.http.requests import LocalQuery, Text
-from oncekeeper.node.operations.charts import ChartsAnswer, charts, own_sums
+from oncekeeper.node.views.counts.charts import ChartsAnswer, charts, own_sums
 
 
 class ChartsQuery(LocalQuery):

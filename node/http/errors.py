@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http.requests import LocalQuery
-from oncekeeper.node.operations.failures import ErrorsAnswer, LocalCauses, failures, own_failures
+from oncekeeper.node.views.search.failures import ErrorsAnswer, LocalCauses, failures, own_failures
 
 HOURS_MAX = 7 * 24
 

@@ -6,8 +6,8 @@ from aiohttp import web
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.node.api import NodeApi
-from oncekeeper.node.operations.graph import GraphAnswer, graph_of
-from oncekeeper.node.operations.related_tasks import RelatedTasks
+from oncekeeper.node.views.graph.graph import GraphAnswer, graph_of
+from oncekeeper.node.views.graph.related_tasks import RelatedTasks
 
 RELATED = web.AppKey("related", RelatedTasks)
 

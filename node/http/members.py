@@ -9,8 +9,8 @@ import msgspec
 from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.cluster.addresses import Address
 from oncekeeper.node.http.requests import Text
-from oncekeeper.node.operations.absent_holders import LostAnswer, declare_lost
 from oncekeeper.node.operations.change_members import add_member, change_vote, remove_member
+from oncekeeper.node.operations.declare_lost import LostAnswer, declare_lost
 from oncekeeper.raft.members import LEAVE, Member, Members
 
 

@@ -11,9 +11,9 @@ from msgspec import Meta
 from oncekeeper.message.envelope import NAME
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import Query, Text
-from oncekeeper.node.operations.demand import BacklogAnswer, count_demand
-from oncekeeper.node.operations.metrics import gather
 from oncekeeper.node.telemetry.metrics import as_json, prometheus_text
+from oncekeeper.node.views.cluster.metrics import gather
+from oncekeeper.node.views.counts.demand import BacklogAnswer, count_demand
 from oncekeeper.text.cutting import quoted
 from oncekeeper.text.lists import items_with_gaps
 

@@ -16,8 +16,8 @@ from oncekeeper.handlers import RESULT_BYTES_MAX
 from oncekeeper.message.envelope import TTR_MS_MAX
 from oncekeeper.node.api import ApiError, NodeApi, Unavailable
 from oncekeeper.node.operations.pulled_tasks import extend, take_answers
-from oncekeeper.node.operations.texts import read_id
 from oncekeeper.node.pools.pulled import PULLED, PulledEnd, PulledTask
+from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.retries import AFTER_MS_MAX
 from oncekeeper.text.cutting import cut, quoted
 from oncekeeper.worker.messages import Mode

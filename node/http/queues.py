@@ -12,15 +12,15 @@ from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import ActBody, LocalQuery, Text
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.queue_limits import WantedLimit, as_declared, put_limit
-from oncekeeper.node.operations.queues import (
+from oncekeeper.node.operations.skip_partition import skip_partition
+from oncekeeper.node.views.counts.queues import (
     LimitAnswer,
     QueuesAnswer,
     list_queues,
     meant_instead,
     shown_limit,
 )
-from oncekeeper.node.operations.skip_partition import skip_partition
-from oncekeeper.node.operations.value_of_task import rule_text
+from oncekeeper.node.views.task.value_of_task import rule_text
 from oncekeeper.raft.ledger.commands import PutQueue
 from oncekeeper.worker.messages import HandlerInfo, HandlerTimes
 

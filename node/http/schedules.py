@@ -16,8 +16,8 @@ from oncekeeper.node.api import NodeApi, fresh
 from oncekeeper.node.http.requests import BLOCKS, ActBody, By, Query
 from oncekeeper.node.leader.schedule_firer import next_firing_ms
 from oncekeeper.node.operations import change_schedules
-from oncekeeper.node.operations.schedule_runs import RunsAnswer, next_times, runs_of
-from oncekeeper.node.operations.texts import read_id, when
+from oncekeeper.node.views.search.schedule_runs import RunsAnswer, find, next_times, runs_of
+from oncekeeper.node.views.task.texts import read_id, when
 from oncekeeper.raft.ledger.state import Schedule
 
 
@@ -83,7 +83,7 @@ async def get_schedules(node: NodeApi) -> SchedulesAnswer:
 async def get_schedule(node: NodeApi, name: str) -> ScheduleRow:
     """One schedule"""
     await fresh(node)
-    return _row(node, name, change_schedules.find(node, name))
+    return _row(node, name, find(node, name))
 
 
 async def get_runs(node: NodeApi, name: str) -> RunsAnswer:

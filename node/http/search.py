@@ -1,4 +1,4 @@
-"""Reads what a request searches for, and lets node/operations/search.py find the tasks."""
+"""Reads what a request searches for, and lets node/views/search/search.py find the tasks."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from oncekeeper.node.history.model import (
     Page,
 )
 from oncekeeper.node.http.requests import After, EpochMs, LocalQuery, Query, Text
-from oncekeeper.node.operations.attempts import ASKED_MAX, AttemptsAnswer, own_attempts
-from oncekeeper.node.operations.decisions import (
+from oncekeeper.node.views.search.search import search
+from oncekeeper.node.views.search.search_history import own_page
+from oncekeeper.node.views.search.wanted_tasks import PART_OF, TasksAnswer, WantedTasks
+from oncekeeper.node.views.task.attempts import ASKED_MAX, AttemptsAnswer, own_attempts
+from oncekeeper.node.views.task.decisions import (
     DecisionsAnswer,
     EventsAnswer,
     WantedDecisions,
     own_decisions,
     own_events,
 )
-from oncekeeper.node.operations.search import search
-from oncekeeper.node.operations.search_history import own_page
-from oncekeeper.node.operations.texts import State, read_id
-from oncekeeper.node.operations.wanted_tasks import PART_OF, TasksAnswer, WantedTasks
+from oncekeeper.node.views.task.texts import State, read_id
 from oncekeeper.text.lists import items_in
 
 

@@ -14,9 +14,9 @@ from oncekeeper.node.api import (
     Unavailable,
 )
 from oncekeeper.node.http.requests import REFUSED, LocalQuery, Query
-from oncekeeper.node.operations.node_rows import NodeRow, NodesAnswer, all_nodes, this_node
-from oncekeeper.node.operations.status import StatusAnswer, cluster_status, own_report
-from oncekeeper.node.operations.workers import WorkersAnswer, list_workers
+from oncekeeper.node.views.cluster.node_rows import NodeRow, NodesAnswer, all_nodes, this_node
+from oncekeeper.node.views.cluster.status import StatusAnswer, cluster_status, own_report
+from oncekeeper.node.views.cluster.workers import WorkersAnswer, list_workers
 
 
 async def get_status(node: NodeApi, query: LocalQuery) -> StatusAnswer | LocalStatus:

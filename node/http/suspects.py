@@ -15,9 +15,9 @@ from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import PRINTABLE, ActBody, After, Query, Text
 from oncekeeper.node.operations.ask_check import DECIDED, ask_check
 from oncekeeper.node.operations.rule import LOST_AGAIN, RULED, first_fences, rule
-from oncekeeper.node.operations.suspects import SuspectsAnswer, list_suspects
-from oncekeeper.node.operations.texts import read_id
-from oncekeeper.node.operations.wanted_tasks import WantedTasks
+from oncekeeper.node.views.search.suspects import SuspectsAnswer, list_suspects
+from oncekeeper.node.views.search.wanted_tasks import WantedTasks
+from oncekeeper.node.views.task.texts import read_id
 from oncekeeper.raft.ledger.commands import Verdict
 
 RULED_MAX = 4_000  # of one request; each may need a command of its own, and a proposal has room for 4,096

@@ -19,20 +19,21 @@ from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.node.api import ApiError, Faults, NodeApi, fresh
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.http.requests import QUEUES, ROLE, ActBody, EpochMs, LocalQuery, Query
-from oncekeeper.node.operations import cancel_and_retry, lookup, why
-from oncekeeper.node.operations.attempts import doubt_of, last_failure
-from oncekeeper.node.operations.before import Branch, tree_of
+from oncekeeper.node.operations import cancel_and_retry
 from oncekeeper.node.operations.close import ClosedRow
-from oncekeeper.node.operations.limits_of_task import TaskLimit
-from oncekeeper.node.operations.lookup import TaskHistory, gather, local_history, state_of
-from oncekeeper.node.operations.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
 from oncekeeper.node.operations.reschedule import forget_fetched, reschedule
-from oncekeeper.node.operations.summary import shown_state, summary
-from oncekeeper.node.operations.task_facts import Facts, LogEntryRef, closing
-from oncekeeper.node.operations.task_logs import LogsAnswer, task_logs
-from oncekeeper.node.operations.texts import read_id, when
-from oncekeeper.node.operations.value_of_task import ShownValue
 from oncekeeper.node.operations.worker_rights import check_may_stop
+from oncekeeper.node.views.task import lookup, why
+from oncekeeper.node.views.task.attempts import doubt_of, last_failure
+from oncekeeper.node.views.task.before import Branch, tree_of
+from oncekeeper.node.views.task.limits_of_task import TaskLimit
+from oncekeeper.node.views.task.lookup import TaskHistory, gather, local_history, state_of
+from oncekeeper.node.views.task.readers import error_for, is_of_queues, is_open_to_submitters, shown_error
+from oncekeeper.node.views.task.summary import shown_state, summary
+from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef, closing
+from oncekeeper.node.views.task.task_logs import LogsAnswer, task_logs
+from oncekeeper.node.views.task.texts import read_id, when
+from oncekeeper.node.views.task.value_of_task import ShownValue
 from oncekeeper.task_info import error_class
 from oncekeeper.text.cutting import cut_bytes
 from oncekeeper.text.words import state_name

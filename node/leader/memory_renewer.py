@@ -44,7 +44,7 @@ from oncekeeper.log.port import (
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.flows import parents_in
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
-from oncekeeper.node.coordinator.flow_walk import FlowTasks
+from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.leader.key_keeper import results_kept_ms
 from oncekeeper.node.ports import LogPart
 from oncekeeper.raft.ledger.commands import Command, Outcome, Renew

@@ -1,1 +1,1 @@
-"""What people ask of a node, without HTTP: used by the HTTP API, the simulator and the test kit."""
+"""Requests that change something, without HTTP: used by the HTTP API, the simulator and the test kit."""

@@ -43,11 +43,11 @@ from oncekeeper.node.api import (
     Unavailable,
     fresh,
 )
-from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
-from oncekeeper.node.operations.merged_tasks import acting_for
 from oncekeeper.node.operations.notices import are_wanted, tell_of_cancels
+from oncekeeper.node.views.task.delayed_tasks import stored_places
+from oncekeeper.node.views.task.lookup import BROUGHT_BACK, is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.views.task.merged_tasks import acting_for
 from oncekeeper.raft.ledger.commands import Answer, Answered, Cancel, Command, Outcome, Rejected, Revive, Span
 from oncekeeper.raft.ledger.state import STOPPED_SINCE
 from oncekeeper.text.words import is_worker

@@ -21,6 +21,7 @@ from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.ledger_version import await_version
 from oncekeeper.node.operations.submit import IdBlocks, check_messages, submit
+from oncekeeper.node.views.search.schedule_runs import find
 from oncekeeper.raft.ledger.commands import Command, DeleteSchedule, PauseSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
@@ -51,14 +52,6 @@ class WantedSchedule(msgspec.Struct, forbid_unknown_fields=True):
     ] = "allow"
     revision: Revision = None
     is_new: bool = False  # a remote worker may bring the handler later
-
-
-def find(node: NodeApi, name: str) -> Schedule:
-    """The schedule as this node knows it. Raises ApiError 404 if there is none."""
-    known = node.ledger.schedules.get(name)
-    if known is None:
-        raise ApiError(404, f"there is no schedule {name}", "name")
-    return known
 
 
 def shown_body(node: NodeApi, timetable: Timetable) -> object:

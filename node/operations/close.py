@@ -24,7 +24,6 @@ from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.api import ApiError, LedgerAndLog, NodeApi, Unavailable, fresh
-from oncekeeper.node.operations.attempts import attempts_of, last_failure
 from oncekeeper.node.operations.cancel_and_retry import (
     PROPOSE_MS,
     Refusals,
@@ -33,7 +32,8 @@ from oncekeeper.node.operations.cancel_and_retry import (
     propose_all,
 )
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.lookup import is_forgotten_letter, state_of, whereabouts
+from oncekeeper.node.views.task.attempts import attempts_of, last_failure
+from oncekeeper.node.views.task.lookup import is_forgotten_letter, state_of, whereabouts
 from oncekeeper.raft.ledger.commands import Close, Outcome
 from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 from oncekeeper.text.words import in_state

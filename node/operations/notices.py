@@ -13,8 +13,8 @@ from oncekeeper.letters import ON_CANCELLED, ON_RULED
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import BODY_BYTES_MAX, SMALL_BODY_BYTES, TaskBatch
 from oncekeeper.node.coordinator.dead_letters import notice_body, told_handler
-from oncekeeper.node.operations.delayed_tasks import places_of
-from oncekeeper.node.operations.lookup import messages_of
+from oncekeeper.node.views.task.delayed_tasks import places_of
+from oncekeeper.node.views.task.lookup import messages_of
 from oncekeeper.worker.messages import HandlerInfo
 
 

@@ -10,10 +10,14 @@ import msgspec
 
 from oncekeeper.declarations.limits import COUNT_MAX, WEIGHT_MAX, parse_rate, whole
 from oncekeeper.node.api import ApiError, NodeApi, fresh
-from oncekeeper.node.coordinator.limit_gate import LIMITED_SINCE, declared_limits, too_many_reserved
+from oncekeeper.node.coordinator.scheduling.limit_gate import (
+    LIMITED_SINCE,
+    declared_limits,
+    too_many_reserved,
+)
 from oncekeeper.node.operations.cancel_and_retry import PROPOSE_MS, propose_all, propose_one
 from oncekeeper.node.operations.ledger_version import await_version
-from oncekeeper.node.operations.served_queues import declared_queues
+from oncekeeper.node.views.task.served_queues import known_queues
 from oncekeeper.raft.ledger.commands import PutLimit
 from oncekeeper.raft.ledger.limits import Limit
 
@@ -28,22 +32,6 @@ class WantedLimit(msgspec.Struct, frozen=True):
     concurrency: int | str | None = None
     weight: int | None = None
     reserved: int | None = None
-
-
-def known_queues(node: NodeApi) -> set[str]:
-    """Returns the queues that the application or a person has named. Tasks may be submitted to any other name,
-    too."""
-    return named_queues(node).union(node.ledger.queues)
-
-
-def named_queues(node: NodeApi) -> set[str]:
-    """Does ``known_queues`` without those that were only paused, because such a name may be a typing error."""
-    limits = (scope.partition(":") for scope in node.ledger.limits.by_scope)
-    return {
-        "default",
-        *declared_queues(node.handlers),
-        *(name for kind, _, name in limits if kind == "queue"),
-    }
 
 
 async def put_limit(node: NodeApi, queue: str, wanted: WantedLimit, by: str, *, is_new: bool) -> Limit:

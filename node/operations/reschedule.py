@@ -7,7 +7,7 @@ where it waits for its turn. So:
    answer says whether the task had started. The hold replaces the delay of a retry.
 2. The task's row in the log's store gets the new time, durably. A task without a row (it is due soon, or was not
    read yet) gets one. A node that finds the task in its queue looks for a row before it starts the task
-   (node/coordinator/delays.py).
+   (node/coordinator/waiting/delays.py).
 3. Every node with a live session forgets which delayed tasks it has fetched, and confirms it when no claim for them
    is under way. The reschedule waits for a node that does not answer until that node's lease has ended. A node that
    opens a session later reads the new time. The ``barrier`` before this step makes all earlier sessions known here.
@@ -54,10 +54,10 @@ from oncekeeper.log.port import Fetched, KeyedLog, Located, MovableLog, TaskLog,
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
-from oncekeeper.node.coordinator.delays import is_far_retry
-from oncekeeper.node.coordinator.slices import is_delayed
+from oncekeeper.node.coordinator.base.slices import is_delayed
+from oncekeeper.node.coordinator.waiting.delays import is_far_retry
 from oncekeeper.node.operations.cancel_and_retry import refusal, too_late
-from oncekeeper.node.operations.lookup import state_of
+from oncekeeper.node.views.task.lookup import state_of
 from oncekeeper.raft.ledger.commands import Answer, Answered, Command, Hold, Outcome
 from oncekeeper.raft.ledger.ledger import Ledger
 
@@ -522,7 +522,7 @@ def _in_queue(log: TaskLog, task_id: TaskId, rows: list[Delayed]) -> list[Locate
 
 def _was_forwarded(log: TaskLog, task_id: TaskId) -> bool:
     """Whether the task was due on a node that does not serve its queue. That node appends it elsewhere at once, but
-    deletes its row only later (node/coordinator/forwarder.py)."""
+    deletes its row only later (node/coordinator/waiting/forwarder.py)."""
     return isinstance(log, MovableLog) and bool(_in_queue(log, task_id, []))
 
 

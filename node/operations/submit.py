@@ -29,7 +29,7 @@ from oncekeeper.message.parent_names import names_cluster
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, Unavailable, fresh
 from oncekeeper.node.operations.taken_ids import check_repeats, stored_before
-from oncekeeper.node.operations.workers import has_remote_workers
+from oncekeeper.node.views.cluster.workers import has_remote_workers
 from oncekeeper.raft.ledger.commands import Allocated, AllocateIds, Outcome, Rejected
 from oncekeeper.submits.options import check_queue
 from oncekeeper.submits.parent import as_child

@@ -14,8 +14,8 @@ from oncekeeper.errors import KeyConflict
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import ApiError, NodeApi, fresh
-from oncekeeper.node.operations.delayed_tasks import places_of
-from oncekeeper.node.operations.lookup import message_of
+from oncekeeper.node.views.task.delayed_tasks import places_of
+from oncekeeper.node.views.task.lookup import message_of
 from oncekeeper.raft.ledger.ledger import Ledger
 
 

@@ -467,7 +467,7 @@ class WorkerPools:
 
     def _isolated_room(self) -> int:
         """Returns how many isolated tasks may be claimed. Long tasks leave a tenth of that to short ones
-        (node/coordinator/lane.py), but they may use all of ``App(processes=...)``."""
+        (node/coordinator/scheduling/lane.py), but they may use all of ``App(processes=...)``."""
         processes = self._supervisor.processes
         return processes + max(1, processes // 9) if processes else self._settings.isolated_workers
 

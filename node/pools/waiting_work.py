@@ -2,7 +2,8 @@
 
 Work of a busy queue is claimed for some hundred milliseconds ahead. If workers got it in the order of the claims, a
 task that was claimed just now would wait for all of it. So each handler of each queue has a line of its own, and
-the lines share the workers by start-time fair queueing, as the claims do (node/coordinator/fair_queues.py).
+the lines share the workers by start-time fair queueing, as the claims do
+(node/coordinator/scheduling/fair_queues.py).
 """
 
 from __future__ import annotations

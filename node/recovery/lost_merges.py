@@ -25,7 +25,7 @@ from oncekeeper.log.port import PAGE_BYTES, Fetched, Item, ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
 from oncekeeper.message.flows import parents_in
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator.flow_walk import FlowTasks
+from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome
 from oncekeeper.raft.ledger.ledger import Ledger

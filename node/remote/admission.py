@@ -13,8 +13,8 @@ from oncekeeper.declarations.limits import whole
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.message.envelope import PRIORITY_MAX, check_options
-from oncekeeper.node.operations.served_queues import unknown_queue
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
+from oncekeeper.node.views.task.served_queues import unknown_queue
 from oncekeeper.raft.ledger.commands import Enlist
 from oncekeeper.raft.ledger.leases import QUEUES_MAX
 from oncekeeper.raft.ledger.state import LedgerSettings

@@ -12,7 +12,7 @@ import msgspec
 
 from oncekeeper.node.api import Unavailable
 from oncekeeper.node.cluster.config import NodeConfig
-from oncekeeper.node.coordinator.messages import NodeLoad
+from oncekeeper.node.coordinator.base.messages import NodeLoad
 from oncekeeper.node.links import Link, LinkBroken, LinkChannel
 from oncekeeper.node.remote import relay_messages as relay
 from oncekeeper.node.remote.admission import Unwelcome, enlisting, name_of, read_hello

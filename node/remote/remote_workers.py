@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.decoding_errors import UNDECODABLE
 from oncekeeper.node.cluster.config import NodeConfig
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.slices import Seat
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import Seat
 from oncekeeper.node.links import Link
 from oncekeeper.node.pools.events import HandlerStats
 from oncekeeper.node.pools.outbox_questions import OutboxQuestions

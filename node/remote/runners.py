@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.node.api import ReachedWorker
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.pools.events import AtWork, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools

@@ -1,4 +1,4 @@
-"""Finds the tasks on remote workers about which a person must be told (node/operations/stalls.py).
+"""Finds the tasks on remote workers about which a person must be told (node/views/attention/stalls.py).
 
 Only a worker knows whether its tasks hang. So it is asked, but only while it has old tasks of this node: an idle
 worker costs nothing. Each node keeps what concerns its own tasks, so that no task is counted twice.

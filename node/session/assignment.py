@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from attrs import define, field
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 
 # These imports load all of Raft. The in-memory cluster for users' tests needs only owned_by(), so they do not run.

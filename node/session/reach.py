@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from oncekeeper.log.reach import Front, Reach, line_of
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.ports import Clock
 from oncekeeper.node.session import generation
 from oncekeeper.node.session.generation import GenerationGuard

@@ -1,7 +1,7 @@
 """What a node counts, and the text in which Prometheus reads it.
 
 The parts of the node change plain integers, once for each batch of tasks. All else is computed when somebody asks
-(node/operations/metrics.py). Counters begin at 0 when the node starts.
+(node/views/cluster/metrics.py). Counters begin at 0 when the node starts.
 """
 
 from __future__ import annotations
@@ -45,11 +45,13 @@ class NodeCounts:
         self.leader_changes = 0
         self.certificate_ends_s = 0  # epoch; 0: there is none
         self.disks: dict[str, str] = {}  # what is stored there, and a path on it
-        self.oldest: tuple[int, dict[str, int]] = 0, {}  # see node/operations/oldest.py
+        self.oldest: tuple[int, dict[str, int]] = 0, {}  # see node/views/counts/oldest.py
         self.oldest_lines: tuple[int, list[int]] = 0, []  # the same
-        self.untimed_shares: dict[tuple[int, int], tuple[float, float]] = {}  # see node/operations/backlog.py
-        self.pace = 0.0, 0, False  # see node/operations/backlog.py
-        self.census: Any = None  # see node/operations/queues.py
+        self.untimed_shares: dict[
+            tuple[int, int], tuple[float, float]
+        ] = {}  # see node/views/counts/open_tasks.py
+        self.pace = 0.0, 0, False  # see node/views/counts/open_tasks.py
+        self.census: Any = None  # see node/views/counts/queues.py
         self._leader: str | None = None
         self._queues: set[str] = set()
 

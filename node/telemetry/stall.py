@@ -1,4 +1,5 @@
-"""The texts about stuck tasks, which will not move until a person acts (node/operations/stalls.py finds them)."""
+"""The texts about stuck tasks, which will not move until a person acts (node/views/attention/stalls.py finds
+them)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """The log's lists of the tasks that each handler has submitted, for tasks that wait for a whole flow
-(node/coordinator/flow_walk.py).
+(node/coordinator/base/flow_walk.py).
 
 A task that a handler submits is a *child* of the running task. A log that gets children also stores a *list* of
 them, among the results. So a child is listed on whichever way it comes: at the handler's return, early, at once,

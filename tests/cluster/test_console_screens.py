@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from playwright.sync_api import Page, expect
 
-from oncekeeper.node.operations.workers import WorkerRow, WorkersAnswer, summary_of
+from oncekeeper.node.views.cluster.workers import WorkerRow, WorkersAnswer, summary_of
 from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium, tool
 from tests.support.lifelike import EXECUTED, Shop, running_shop
 from tests.support.screens import LOOKS, screens, sign_in, visit

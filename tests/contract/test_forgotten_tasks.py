@@ -11,9 +11,9 @@ from oncekeeper.dedup.ids import Ids, id_text, ids_of
 from oncekeeper.log.delay_port import RUN, Deferral, store_of, when_executed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch, encode_task
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
-from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.raft.ledger.commands import Advance, AllocateIds, Cancel, PutQueue, Result, Revive
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings

@@ -15,7 +15,7 @@ from oncekeeper.node.history import sums
 from oncekeeper.node.history.history_file import HistoryFile
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.history.sums import MINUTE_MS, PERIODS, PeriodName
-from oncekeeper.node.operations.charts import ChartsAnswer, united
+from oncekeeper.node.views.counts.charts import ChartsAnswer, united
 from tests.support.http_node import Caller, FakeNode
 
 HOUR_MS = 60 * MINUTE_MS

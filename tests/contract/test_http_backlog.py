@@ -11,7 +11,7 @@ from oncekeeper.connection.discovery import role_token
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.delay_port import when_executed, when_resumed
 from oncekeeper.node.api import FlowStatus
-from oncekeeper.node.operations import census, demand
+from oncekeeper.node.views.counts import census, demand
 from oncekeeper.raft.ledger.commands import Result, Rule, Verdict
 from tests.contract.test_http_counts import MAIL, TASK, store
 from tests.support.http_node import NOW_MS, TOKEN, Caller, FakeNode, one

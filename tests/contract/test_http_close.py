@@ -11,7 +11,7 @@ import pytest
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.dependents import look_before
+from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.raft.ledger.commands import (
     Advance,

@@ -22,8 +22,10 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import PartitionStatus, PeerAnswer, PeerUnreachable
 from oncekeeper.node.history.model import Attempt, Ending, TaskFilter
 from oncekeeper.node.history.store import HistoryStore
-from oncekeeper.node.operations import backlog, census, queues, search_waiting
 from oncekeeper.node.peers import PeerClient
+from oncekeeper.node.views.counts import census, queues
+from oncekeeper.node.views.counts import open_tasks as backlog
+from oncekeeper.node.views.search import search_waiting
 from oncekeeper.raft.ledger.commands import (
     Admit,
     Claim,

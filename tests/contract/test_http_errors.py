@@ -11,7 +11,7 @@ import pytest
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import encode_task
 from oncekeeper.node.history.model import Attempt, CauseHour, Ending
-from oncekeeper.node.operations.failures import HOUR_MS, DeadOfCause, LocalCauses
+from oncekeeper.node.views.search.failures import HOUR_MS, DeadOfCause, LocalCauses
 from oncekeeper.raft.ledger.commands import Result
 from oncekeeper.worker.causes import Cause
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one
@@ -136,7 +136,7 @@ async def test_many_tasks_are_cancelled_with_one_request(node: FakeNode, call: C
 async def test_a_cause_with_very_many_dead_tasks_is_not_counted_to_its_end_and_all_others_are(
     node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("oncekeeper.node.operations.failures.LOOKED_AT_MAX", 5)
+    monkeypatch.setattr("oncekeeper.node.views.search.failures.LOOKED_AT_MAX", 5)
     await call.post("/v1/tasks", {"tasks": [TASK] * 9})
     session = node.join()
     for number in range(1, 10):

@@ -15,7 +15,7 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.node.operations import graph, related_tasks
+from oncekeeper.node.views.graph import graph, related_tasks
 from oncekeeper.raft.ledger.commands import AllocateIds, Result
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one
 
@@ -37,7 +37,7 @@ async def drawn(call: Caller, task: int) -> list[str]:
 @pytest.fixture(autouse=True)
 def _no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a busy machine would answer with a part of the graph."""
-    monkeypatch.setattr("oncekeeper.node.operations.related_tasks.READ_S", 3600.0)
+    monkeypatch.setattr("oncekeeper.node.views.graph.related_tasks.READ_S", 3600.0)
 
 
 @pytest.fixture(autouse=True)

@@ -25,8 +25,9 @@ from oncekeeper.node.history.model import (
     TaskOutput,
     recorded,
 )
-from oncekeeper.node.operations import decisions, search_decided
-from oncekeeper.node.operations.texts import when
+from oncekeeper.node.views.search import search_decided
+from oncekeeper.node.views.task import decisions
+from oncekeeper.node.views.task.texts import when
 from oncekeeper.raft.ledger.codec import encode_proposal
 from oncekeeper.raft.ledger.commands import Cancel, Command, Proposal, Result, Revive, Rule, Verdict
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one, serving

@@ -9,7 +9,7 @@ import pytest
 from oncekeeper.dedup.firing_ids import firing_id
 from oncekeeper.dedup.ids import id_text, ids_of
 from oncekeeper.message.envelope import time_text
-from oncekeeper.node.operations.metrics import gather
+from oncekeeper.node.views.cluster.metrics import gather
 from oncekeeper.raft.ledger.commands import (
     Advance,
     Done,

@@ -13,8 +13,8 @@ from oncekeeper.log.port import ParkedTask
 from oncekeeper.log.sifting import has_needles
 from oncekeeper.message.envelope import TaskBatch, encode_task
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.node.operations import search_scan, search_text
-from oncekeeper.node.operations.search_terms import Terms
+from oncekeeper.node.views.search import search_scan, search_text
+from oncekeeper.node.views.search.search_terms import Terms
 from oncekeeper.raft.ledger.commands import Result
 from oncekeeper.worker.causes import cause_of_text
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one

@@ -13,9 +13,9 @@ from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.partitioning import partition_of_key
 from oncekeeper.message.envelope import TaskBatch, time_text
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.resumed import ResumedTasks
-from oncekeeper.node.operations.delayed_tasks import stored_places
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
+from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutQueue
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.state import LedgerSettings

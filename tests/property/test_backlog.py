@@ -10,10 +10,10 @@ import pytest
 from oncekeeper.declarations.limits import QueueLimit
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.node.coordinator import left_tasks
-from oncekeeper.node.coordinator import messages as m
 from oncekeeper.node.coordinator.backlog import OLD_MS
-from oncekeeper.node.coordinator.delays import RELOAD_MS
+from oncekeeper.node.coordinator.base import left_tasks
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
 from oncekeeper.raft.ledger.commands import Cancel, PutLimit, PutQueue
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.versions import NEWEST
@@ -215,7 +215,7 @@ def test_tasks_with_a_priority_overtake_a_backlog_that_is_larger_than_the_memory
     world.read()
     while len(world.started) < len(late) + len(plain) + len(urgent):
         node.answer_all()
-        assert sum(piece.count for piece in node.coordinator.lanes.waiting()) <= 2 * READY_MAX
+        assert sum(piece.count for piece in node.coordinator.scheduling.lanes.waiting()) <= 2 * READY_MAX
         if node.works:
             node.work_one()
         else:

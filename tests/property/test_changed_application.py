@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.worker.messages import Ended, HandlerInfo, Part, Report
 from tests.support.coordinated import FakeNode, World, handler, settle_all
 from tests.support.searches import tries
@@ -78,6 +78,6 @@ def test_tasks_outlive_changes_of_the_application(seed: int) -> None:
     assert (counts.dead, counts.suspect, counts.claimed) == (0, 0, 0)
     assert set(world.effects.values()) <= {1}
     for node in nodes:
-        for lane in node.coordinator.lanes:
+        for lane in node.coordinator.scheduling.lanes:
             assert not lane.by_queue
             assert not any(flow.outstanding or flow.by_queue for flow in lane._handlers.values())

@@ -7,7 +7,7 @@ import pytest
 
 from oncekeeper.log import delay_port
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, settle_all

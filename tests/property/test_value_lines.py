@@ -14,8 +14,8 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import RUN, Deferral, when_admitted
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.value_keys import value_keys
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.delays import answer_of_store
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting.delays import answer_of_store
 from oncekeeper.raft.ledger.commands import (
     Admit,
     AllocateIds,

@@ -6,8 +6,8 @@ import pytest
 
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
-from oncekeeper.node.coordinator.lanes import Lanes
-from oncekeeper.node.coordinator.value_holders import ValueHolders
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.waiting.value_holders import ValueHolders
 from tests.support.searches import tries
 from tests.support.value_storm import Storm
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from oncekeeper.node.coordinator import timing_wheel as wheels
-from oncekeeper.node.coordinator.timing_wheel import DUE_MS_MAX, TimingWheel
+from oncekeeper.node.coordinator.waiting import timing_wheel as wheels
+from oncekeeper.node.coordinator.waiting.timing_wheel import DUE_MS_MAX, TimingWheel
 from tests.support.searches import tries
 
 START_MS = 1_800_000_000_000

@@ -20,9 +20,9 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.embedded.log import EmbeddedLog
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.dependents import ended_by
-from oncekeeper.node.coordinator.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.waiting.dependents import ended_by
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.node.operations.reschedule import Rescheduler, Result
 from oncekeeper.raft.ledger.commands import (

@@ -29,7 +29,7 @@ from oncekeeper.log.delay_port import (
 )
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.operations.delayed_tasks import BEGIN, delayed_page
+from oncekeeper.node.views.task.delayed_tasks import BEGIN, delayed_page
 
 NOW_MS = 1_800_000_000_000
 FAR_MS = NOW_MS + 10**12

@@ -7,7 +7,7 @@
 ``replay`` performs the steps of a text, and returns the text with the lines that the product gives today.
 
 The words are those of the code. ``n1: ...`` is an effect of that node's coordinator
-(node/coordinator/messages.py), and ``ledger: ...`` is a command with its answer, or an event
+(node/coordinator/base/messages.py), and ``ledger: ...`` is a command with its answer, or an event
 (raft/ledger/commands.py). Session n1.2 is that of the second start of n1. Fences are numbered in the order in which
 the story shows them. Times are relative to now. Zeros and empty texts are left out, and so is what would be the
 same in every story: heartbeats, reads that find nothing, notes for the work history.
@@ -28,11 +28,11 @@ from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import duration_ms
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.schedule_firer import ScheduleFirer
 from oncekeeper.node.leader.task_requeuer import Verdicts, append_again
 from oncekeeper.node.operations.cancel_and_retry import _park
-from oncekeeper.node.operations.delayed_tasks import stored_places
+from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings
 from oncekeeper.raft.ledger.limits import Limit

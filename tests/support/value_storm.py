@@ -22,11 +22,11 @@ from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import delays, dependents
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.coordinator import Coordinator
-from oncekeeper.node.coordinator.resumed import is_look
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.waiting import delays, dependents
+from oncekeeper.node.coordinator.waiting.resumed import is_look
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.versions import NEWEST

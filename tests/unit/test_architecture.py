@@ -97,7 +97,7 @@ def test_a_class_that_fills_half_of_a_file_has_the_words_of_its_name():
         ("raft/ledger/claims.py", "import time", "imports time: it is pure"),
         ("raft/ledger/ledger.py", "from random import random", "imports random: it is pure"),
         ("node/coordinator/coordinator.py", "import asyncio", "imports asyncio: it is pure"),
-        ("node/operations/why.py", "import datetime\nnow = datetime.datetime.now()", "reads a clock"),
+        ("node/views/task/why.py", "import datetime\nnow = datetime.datetime.now()", "reads a clock"),
         ("dedup/ids.py", "text = open('x').read()", "calls open()"),
         ("raft/replica.py", "from pysyncobj import SyncObj", "only raft/consensus may"),
         ("worker/frames.py", "import pickle", "nothing is ever unpickled"),
@@ -125,7 +125,7 @@ def test_what_is_allowed_is_no_violation(tmp_path):
     for file, text in {
         "raft/consensus/engine.py": "import pysyncobj",
         "raft/replica.py": "import asyncio\nfrom oncekeeper.dedup.ids import Ids",
-        "node/coordinator/partitions.py": "from bisect import bisect\nfrom oncekeeper.dedup.ids import Ids",
+        "node/coordinator/base/partitions.py": "from bisect import bisect\nfrom oncekeeper.dedup.ids import Ids",
         "dedup/ids.py": "import hashlib",
     }.items():
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)

@@ -15,7 +15,7 @@ import pytest
 
 from oncekeeper.console.settings import read_settings
 from oncekeeper.console.webhook import HOLD_MS, Notices
-from oncekeeper.node.operations.needs import Need
+from oncekeeper.node.views.attention.needs import Need
 from tests.support.docs import DOCS, examples
 from tests.support.pods import DEPLOY, stateful_set
 from tests.support.procedures import commands_of

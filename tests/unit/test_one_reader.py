@@ -39,8 +39,8 @@ KINDS = {
     "text/lists.py": Kind(
         r'\.split\(","\)',
         'queues.split(",")',
-        """node/cluster/cores.py node/operations/search_history.py
-        node/operations/value_of_task.py oncekeeper/connection/discovery.py oncekeeper/declarations/per_value.py
+        """node/cluster/cores.py node/views/search/search_history.py
+        node/views/task/value_of_task.py oncekeeper/connection/discovery.py oncekeeper/declarations/per_value.py
         oncekeeper/declarations/value_fields.py oncekeeper/message/calls.py oncekeeper/message/value_keys.py
         oncekeeper/encryption/key_source.py oncekeeper/sql/engines.py oncekeeper/text/cron_lines.py""",
     ),

@@ -32,28 +32,29 @@ from oncekeeper.log.tables import delays as delay_table
 from oncekeeper.log.tables.log import TableLog
 from oncekeeper.node.agent.agent import Agent
 from oncekeeper.node.agent.held_works import HeldWorks
-from oncekeeper.node.coordinator import intake, joined_tasks, partitions
+from oncekeeper.node.coordinator import intake, joined_tasks
 from oncekeeper.node.coordinator.backlog import Backlog
-from oncekeeper.node.coordinator.dependents import Dependents
+from oncekeeper.node.coordinator.base import partitions
+from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
+from oncekeeper.node.coordinator.base.slices import JoinedSlice
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
-from oncekeeper.node.coordinator.due_queue import DueQueue
-from oncekeeper.node.coordinator.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.resumed import ResumedTasks
-from oncekeeper.node.coordinator.slices import JoinedSlice
 from oncekeeper.node.coordinator.suspects import Suspects
+from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
+from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks
 from oncekeeper.node.effects.proposer import Proposer, Window
 from oncekeeper.node.leader import schedule_firer, task_requeuer
 from oncekeeper.node.leader.silent_nodes import SilentNodes
 from oncekeeper.node.node import Node
 from oncekeeper.node.operations import reschedule
-from oncekeeper.node.operations.blocked import BlockedTasks
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.node.remote.gateway import Gateway
 from oncekeeper.node.session import testimony
 from oncekeeper.node.session.session import SessionKeeper
 from oncekeeper.node.shutdown import Shutdown
+from oncekeeper.node.views.attention.blocked import BlockedTasks
 from oncekeeper.node.writer import rounds
 from oncekeeper.raft.consensus.durability import Durability
 from oncekeeper.raft.consensus.election import Elections

@@ -5,14 +5,14 @@ from __future__ import annotations
 
 from oncekeeper.chaos.simulation.mutants.plant import Plant, PutIn, edit
 from oncekeeper.chaos.simulation.world import LINE_IS_CUT
-from oncekeeper.node.coordinator.admissions import Admitting
+from oncekeeper.node.coordinator.base.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.claimer import Claimer
-from oncekeeper.node.coordinator.flow_walk import FlowWalk
 from oncekeeper.node.coordinator.intake import Intake
-from oncekeeper.node.coordinator.lanes import Lanes
-from oncekeeper.node.coordinator.value_line import ValueLine
-from oncekeeper.node.coordinator.value_lines import ValueLines
-from oncekeeper.node.coordinator.value_loads import ValueLoads
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.waiting.admissions import Admitting
+from oncekeeper.node.coordinator.waiting.value_line import ValueLine
+from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
+from oncekeeper.node.coordinator.waiting.value_loads import ValueLoads
 from oncekeeper.node.leader import merge_lister
 from oncekeeper.raft.ledger import value_table, values
 from oncekeeper.raft.ledger.recent_starts import RecentStarts

@@ -6,8 +6,8 @@ from __future__ import annotations
 from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.node.local_api import LocalNodeApi
 from oncekeeper.node.node import Node
-from oncekeeper.node.operations.stalls import StallWatch
 from oncekeeper.node.telemetry.stall import Stall
+from oncekeeper.node.views.attention.stalls import StallWatch
 
 BLOCKED = frozenset({"unknown", "cancelled", "dead"})
 """The causes that say that a task waits for another one, which will not be executed."""

@@ -15,7 +15,7 @@ from oncekeeper.chaos.simulation.users.clients import Clients, Unreached
 from oncekeeper.chaos.simulation.workload import HOURLY, PARTNER_QUEUE
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.message.envelope import IF_FAILS, TaskBatch
-from oncekeeper.node.operations.limits_of_task import limit_in_the_way
+from oncekeeper.node.views.task.limits_of_task import limit_in_the_way
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.limits import Limit
 

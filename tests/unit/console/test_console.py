@@ -13,7 +13,7 @@ from oncekeeper.console.aside import Aside
 from oncekeeper.console.node_client import Answer
 from oncekeeper.console.store import Store
 from oncekeeper.console.watcher import Watcher
-from oncekeeper.node.operations.needs import (
+from oncekeeper.node.views.attention.needs import (
     KnownCause,
     Need,
     NodeSummary,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from oncekeeper.console.watcher import Picture
 from oncekeeper.console.webhook import HOLD_MS, Notice, Notices, needs_of
-from oncekeeper.node.operations.needs import Need, name_of
+from oncekeeper.node.views.attention.needs import Need, name_of
 
 URL = "https://ops.example/"
 PAID = Need("cause", "12 dead letters: ConnectionError", "shop.charge", 12, search="c1")

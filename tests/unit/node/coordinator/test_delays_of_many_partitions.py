@@ -5,12 +5,12 @@ from __future__ import annotations
 import itertools
 
 from oncekeeper.log.delay_port import Delayed
-from oncekeeper.node.coordinator.delays import RELOAD_MS, RELOAD_ROWS, Delays
-from oncekeeper.node.coordinator.dependents import Dependents
-from oncekeeper.node.coordinator.due_queue import DueQueue, DueSettings, LoadDue
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, DueLoaded
-from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.resumed import is_look
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, DueLoaded
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, Delays
+from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings, LoadDue
+from oncekeeper.node.coordinator.waiting.resumed import is_look
 from oncekeeper.raft.ledger.ledger import Ledger
 
 WALL_MS = 1_800_000_000_000

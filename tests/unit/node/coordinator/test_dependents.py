@@ -7,8 +7,8 @@ import random
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, united
-from oncekeeper.node.coordinator import dependents
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.waiting import dependents
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Join, Leave, Outcome, Revive, Rule, Verdict
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all

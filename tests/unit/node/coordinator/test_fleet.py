@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.fleet import REST_MS, SLOT, TURN_MS, Fleet, parts_of
-from oncekeeper.node.coordinator.messages import NodeLoad, RemoteWorker
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.messages import NodeLoad, RemoteWorker
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.scheduling.fleet import REST_MS, SLOT, TURN_MS, Fleet, parts_of
 
 NODES = "n1", "n2", "n3"
 HUNGRY = NodeLoad({}, frozenset({("io", "mail")}))

@@ -10,11 +10,14 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.fair_queues import PRIORITY_MS, FairQueues
-from oncekeeper.node.coordinator.fleet import Fleet
-from oncekeeper.node.coordinator.lane import Lane
-from oncekeeper.node.coordinator.lanes import Lanes
-from oncekeeper.node.coordinator.learned_classes import (
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, MoreToRead
+from oncekeeper.node.coordinator.base.settlements import make_work
+from oncekeeper.node.coordinator.base.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
+from oncekeeper.node.coordinator.scheduling.fair_queues import PRIORITY_MS, FairQueues
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet
+from oncekeeper.node.coordinator.scheduling.lane import Lane
+from oncekeeper.node.coordinator.scheduling.lanes import Lanes
+from oncekeeper.node.coordinator.scheduling.learned_classes import (
     AGAIN_MS,
     LONG,
     SHORT,
@@ -22,10 +25,7 @@ from oncekeeper.node.coordinator.learned_classes import (
     UNKNOWN,
     LearnedClasses,
 )
-from oncekeeper.node.coordinator.limit_gate import LimitGate
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, MoreToRead
-from oncekeeper.node.coordinator.settlements import make_work
-from oncekeeper.node.coordinator.slices import MOVES, Seat, SliceState, TaskSlice, WrongMove
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
 from oncekeeper.node.coordinator.working import Working
 from oncekeeper.raft.ledger.commands import Claim, PutClass
 from oncekeeper.raft.ledger.ledger import Ledger

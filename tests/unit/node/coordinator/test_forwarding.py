@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.worker.messages import Ended, Mode

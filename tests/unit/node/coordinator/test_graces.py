@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.operations.absent_holders import absent_holders
-from oncekeeper.node.operations.needs import Status, needs
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.views.attention.absent_holders import absent_holders
+from oncekeeper.node.views.attention.needs import Status, needs
 from oncekeeper.raft.ledger.commands import Advance
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Ended, Part, Report

@@ -12,8 +12,8 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import Delayed, LogPosition, when_executed, when_resumed
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import messages as m
-from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import Cancel, PutQueue
 from oncekeeper.worker.messages import Ended
 from tests.support.coordinated import FakeNode, World, handler, run_schedule, settle_all

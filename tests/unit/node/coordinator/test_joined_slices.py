@@ -15,10 +15,10 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch, decode_task
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import notices
 from oncekeeper.node.coordinator.joined_tasks import TASK_BYTES_MAX, WINDOW_MS, join
-from oncekeeper.node.coordinator.slices import JoinedSlice, TaskSlice
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, Claim, PutQueue, Result, Settle, Settlement
 from oncekeeper.worker.messages import Ended, Part, Report, Work
 from tests.support.coordinated import PARTITIONS, FakeNode, World, handler, run_schedule, settle_all

@@ -9,8 +9,8 @@ import pytest
 
 from oncekeeper import App, InvalidHandler
 from oncekeeper.declarations.limits import parse_rate, rate_text
-from oncekeeper.node.coordinator.limit_gate import LimitGate, too_many_reserved
-from oncekeeper.node.operations.served_queues import unknown_queue
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate, too_many_reserved
+from oncekeeper.node.views.task.served_queues import unknown_queue
 from oncekeeper.raft.ledger.commands import PutLimit, RaiseVersion
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.worker.handlers import calls_of_app

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from oncekeeper.node.coordinator import claimer
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, PutQueue
 from tests.support.coordinated import World, handler
 

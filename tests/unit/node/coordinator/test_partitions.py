@@ -5,9 +5,9 @@ from __future__ import annotations
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.port import Gap
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator.messages import CoordinatorSettings, Read, WasRead
-from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.slices import TaskSlice, line_name
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, Read, WasRead
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import TaskSlice, line_name
 
 
 def owning(position: int) -> Partitions:

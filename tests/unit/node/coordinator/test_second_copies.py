@@ -11,10 +11,10 @@ from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch, encode_task
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.task_requeuer import append_again
-from oncekeeper.node.operations.delayed_tasks import stored_places
 from oncekeeper.node.operations.reschedule import Rescheduled
+from oncekeeper.node.views.task.delayed_tasks import stored_places
 from oncekeeper.raft.ledger.commands import Cancel, Revive
 from oncekeeper.worker.messages import Mode
 from tests.support.coordinated import PARTITIONS, FakeNode, RescheduleCaller, World, handler

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.memory import MemoryLog
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.raft.ledger.commands import Fact, Revive
 from oncekeeper.worker.messages import Ended, Work

@@ -8,9 +8,9 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.economy_watch import EconomyWatch
-from oncekeeper.node.operations.wait import SettledWaiters
+from oncekeeper.node.views.task.wait import SettledWaiters
 from oncekeeper.raft.ledger.commands import PutLimit, PutQueue
 from oncekeeper.raft.ledger.limits import Limit
 from tests.support.coordinated import World, handler

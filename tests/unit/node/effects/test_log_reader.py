@@ -12,7 +12,7 @@ from oncekeeper.chaos.simulation.machines.loop import ProcessLoop, Scheduler, Si
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.message.envelope import TaskBatch
-from oncekeeper.node.coordinator import messages as m
+from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.log_reader import LogReader
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from oncekeeper.node.operations.clocks import clock_notes
+from oncekeeper.node.views.cluster.clocks import clock_notes
 
 HOUR_MS = 3_600_000
 

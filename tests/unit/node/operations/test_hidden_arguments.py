@@ -2,7 +2,7 @@
 
 import pytest
 
-from oncekeeper.node.operations.hidden_arguments import without_argument_texts
+from oncekeeper.node.views.task.hidden_arguments import without_argument_texts
 from oncekeeper.raised.reading import one_line
 
 TEXTS = [

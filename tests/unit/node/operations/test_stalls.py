@@ -17,17 +17,17 @@ from oncekeeper.log.children import child_of, lists_of
 from oncekeeper.log.port import TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
-from oncekeeper.node.coordinator import value_lines
-from oncekeeper.node.coordinator.delays import RELOAD_MS
-from oncekeeper.node.coordinator.limit_gate import LimitGate
-from oncekeeper.node.coordinator.partitions import Partitions
-from oncekeeper.node.coordinator.value_lines import ValueLines
-from oncekeeper.node.operations import blocked, stalls
-from oncekeeper.node.operations.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
-from oncekeeper.node.operations.stalls import StallWatch
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.node.coordinator.waiting import value_lines
+from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS
+from oncekeeper.node.coordinator.waiting.value_lines import ValueLines
 from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
 from oncekeeper.node.telemetry.metrics import NodeCounts
 from oncekeeper.node.telemetry.stall import Stall, by_cause
+from oncekeeper.node.views.attention import blocked, stalls
+from oncekeeper.node.views.attention.needs import KnownCause, NodeSummary, Queue, Status, name_of, needs
+from oncekeeper.node.views.attention.stalls import StallWatch
 from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, PutLimit, PutQueue, Revive
 from oncekeeper.raft.ledger.limits import Limit
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -121,7 +121,7 @@ def with_lines(count: int) -> Watched:
         ids, bodies = Ids(((answer.start, 100),)), tuple(b'{"n":%d}' % (first + at) for at in range(100))
         one.world.log.append_to([(0, TaskBatch(handler="pay", ids=ids, bodies=bodies))])
     assert one.after(2_000) == []
-    assert len(one.node.coordinator.value_lines()) > count // 2
+    assert len(one.node.coordinator.waiting.value_lines()) > count // 2
     return one
 
 
@@ -143,7 +143,7 @@ def test_no_turn_of_a_look_grows_with_the_lines_of_values(monkeypatch: pytest.Mo
 def test_idle_lines_leave_the_memory_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_lines, "LEAVING_MAX", 100)
     one = with_lines(1_500)
-    lines = one.node.coordinator.value_lines()
+    lines = one.node.coordinator.waiting.value_lines()
     for line in lines:
         line.active_ms -= 10**7
     left = [0]
@@ -192,7 +192,7 @@ def test_delayed_tasks_that_no_node_takes_from_the_store_are_stuck(
 ) -> None:
     one.world.submit("pay", 1, due_ms=9_000)
     assert one.after(1_000) == []
-    monkeypatch.setattr("oncekeeper.node.coordinator.due_queue.DueQueue.look", lambda *_: [])
+    monkeypatch.setattr("oncekeeper.node.coordinator.waiting.due_queue.DueQueue.look", lambda *_: [])
     assert one.after(15_000) == [("start", 1)]
 
 

@@ -10,9 +10,9 @@ import pytest
 from oncekeeper.context import TaskProgress
 from oncekeeper.node.coordinator.claimer import EXPIRED
 from oncekeeper.node.history.model import Ending, EventKind
-from oncekeeper.node.operations.summary import summary
-from oncekeeper.node.operations.task_facts import Awaited, Facts
-from oncekeeper.node.operations.why import STUCK
+from oncekeeper.node.views.task.summary import summary
+from oncekeeper.node.views.task.task_facts import Awaited, Facts
+from oncekeeper.node.views.task.why import STUCK
 from oncekeeper.raft.ledger.ledger import TaskState
 from oncekeeper.text.words import span_text
 from tests.unit.node.operations.test_why import CASES, T0, attempt, event, facts

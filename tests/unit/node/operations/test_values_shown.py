@@ -19,13 +19,13 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.history import model
 from oncekeeper.node.history.model import EventKind
 from oncekeeper.node.http.tasks import for_submitter, view
-from oncekeeper.node.operations import value_of_task
-from oncekeeper.node.operations.held_values import LONG_STALLS, HeldValues
-from oncekeeper.node.operations.lookup import state_of
-from oncekeeper.node.operations.oldest import _of_lines, by_queue
-from oncekeeper.node.operations.search_terms import Terms
-from oncekeeper.node.operations.summary import summary
-from oncekeeper.node.operations.value_of_task import rule_text, value_search
+from oncekeeper.node.views.attention.held_values import LONG_STALLS, HeldValues
+from oncekeeper.node.views.counts.oldest import _of_lines, by_queue
+from oncekeeper.node.views.search.search_terms import Terms
+from oncekeeper.node.views.task import value_of_task
+from oncekeeper.node.views.task.lookup import state_of
+from oncekeeper.node.views.task.summary import summary
+from oncekeeper.node.views.task.value_of_task import rule_text, value_search
 from oncekeeper.raft.ledger.commands import Admit
 from oncekeeper.raft.ledger.value_table import ValueTable
 

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
-from oncekeeper.node.coordinator.slices import SliceState
+from oncekeeper.node.coordinator.base.slices import SliceState
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
-from oncekeeper.node.operations.summary import summary
-from oncekeeper.node.operations.task_facts import Facts, LogEntryRef
-from oncekeeper.node.operations.why import story
+from oncekeeper.node.views.task.summary import summary
+from oncekeeper.node.views.task.task_facts import Facts, LogEntryRef
+from oncekeeper.node.views.task.why import story
 from oncekeeper.raft.ledger.ledger import TaskState
 
 T0 = 1_780_000_000_000  # 2026-05-28 20:26:40 UTC

@@ -8,12 +8,12 @@ import pytest
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.api import ReachedWorker
 from oncekeeper.node.links import packed
-from oncekeeper.node.operations.metrics import gather
-from oncekeeper.node.operations.served_queues import unserved_queues
-from oncekeeper.node.operations.workers import CodeRow, WorkersSummary, list_workers
 from oncekeeper.node.pools.events import AtWork, Frozen, Lengthy
 from oncekeeper.node.remote.sent_works import SentWorks
 from oncekeeper.node.remote.worker_watch import ROUND_MS, WorkerWatch
+from oncekeeper.node.views.cluster.metrics import gather
+from oncekeeper.node.views.cluster.workers import CodeRow, WorkersSummary, list_workers
+from oncekeeper.node.views.task.served_queues import unserved_queues
 from oncekeeper.raft.ledger.commands import Enlist, Heartbeat, Leave, RaiseVersion
 from oncekeeper.raft.ledger.versions import NEWEST
 from oncekeeper.worker.messages import Mode, Work

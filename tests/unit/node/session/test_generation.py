@@ -17,7 +17,7 @@ from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.reach import OFFSETS_MAX, Front, Reach, line_of
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.cluster.restored import RestoreNote
-from oncekeeper.node.coordinator.slices import TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.session import generation
 from oncekeeper.node.session.generation import LEASE_MS, GenerationGuard, LedgerBehind, progress_of, put_mark
 from oncekeeper.node.session.reach import ReachKeeper

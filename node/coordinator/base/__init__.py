@@ -1,0 +1,1 @@
+"""The messages and data structures that all parts of the coordinator use."""

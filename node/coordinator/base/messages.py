@@ -1,0 +1,444 @@
+"""Everything that passes between the coordinator (node/coordinator/coordinator.py)
+and its caller, as plain data (pure).
+
+The caller gives it settings and reads of the ledger, then events. The coordinator answers each event with effects,
+which the caller performs. For people it shows a view of each partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
+from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.waiting.due_queue import EnqueueDue as EnqueueDue
+from oncekeeper.node.coordinator.waiting.due_queue import FetchDue as FetchDue
+from oncekeeper.node.coordinator.waiting.due_queue import LoadDue as LoadDue
+from oncekeeper.node.coordinator.waiting.flows import FlowsWalked as FlowsWalked
+from oncekeeper.node.coordinator.waiting.flows import WalkFlows as WalkFlows
+from oncekeeper.node.coordinator.waiting.value_store import LinesLoaded as LinesLoaded
+from oncekeeper.node.coordinator.waiting.value_store import LoadLines as LoadLines
+from oncekeeper.node.history.model import Attempt
+from oncekeeper.raft.ledger import reads
+from oncekeeper.raft.ledger.commands import Answer, Command
+from oncekeeper.worker.messages import HandlerInfo, Report, Work
+
+# --- what the coordinator is given ----------------------------------------------------------------------------
+
+
+class ValueSettings(msgspec.Struct, frozen=True):
+    """Bounds for the tasks that wait for a place for their value (node/coordinator/waiting/value_lines.py)."""
+
+    tasks_max: int = 65_536  # in memory; beyond, each line keeps one task, and a blocked line none
+    line_tasks: int = 256  # of one line in memory
+    ready_max: int = 4_096  # lines of one handler and partition that wait in memory for their turn
+    placed_max: int = 512  # tasks of one handler and partition that have a place, and were not claimed yet
+    merging_max: int = 4_096  # the same with unique or debounce, where such a task may wait for long
+    sweep_rows: int = 256  # rows of one step of a sweep (node/coordinator/waiting/value_shelf.py)
+    sweep_ms: int = 15_000  # the least time between two sweeps that have no special cause
+    idle_ms: int = 5_000  # how long a blocked line stays in memory
+    read_max: int = 512  # tasks of one read while many have a rule; each may need a line, which holds up Raft
+
+
+class CoordinatorSettings(msgspec.Struct, frozen=True):
+    """Limits of a node's work. A full queue pauses the step before it: too many ready tasks pause reading."""
+
+    node: str
+    horizon_ms: int = 50  # how far ahead to claim (node/coordinator/scheduling/lane.py)
+    rerun_horizon_ms: int = 200  # the same for on_doubt="rerun": suspects of those handlers need no check
+    claim_max: int = 32_768  # tasks of one kind claimed and not ended
+    work_ms: int = 20  # running time of one Work
+    work_tasks_max: int = 1_024
+    proposals_max: int = 2
+    # In economy, settlements wait for the next claim until this long after the last one. A busy node claims about
+    # every WAIT_MS_MAX of node/effects/wake_pacer.py.
+    next_claim_ms: int = 40
+    ready_max: int = 65_536  # tasks read and not claimed; beyond, reading pauses
+    bodies_bytes_max: int = 512 << 20  # of all large tasks in memory (node/coordinator/base/body_room.py)
+    read_max: int = 8_192  # tasks of one read
+    window_max: int = 500_000  # unsettled tasks of one partition; beyond, reading it pauses
+    held_look_ms: int = 100  # how often to look again at tasks that another node has claimed
+    testimony_wait_ms: int = 1_500  # how long a suspect waits for the testimony of its former holder
+    check_wait_ms: int = 300_000  # how long a check that cannot tell is asked again, before a person is asked
+    grace_ms: int = 0  # these three: see node/coordinator/graces.py
+    grace_ms_max: int = 0
+    began_alone: bool = False  # whether the cluster had no other node when this one started
+    delays: bool = False  # whether the log keeps delayed tasks; else they wait in memory
+    lost_attempts_max: int = 20  # attempts lost with worker or node, beyond the handler's retries
+    served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
+    tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing
+    values: ValueSettings = ValueSettings()
+
+
+LedgerReads = reads.LedgerReads
+"""This node's replica of the ledger. The coordinator only reads it."""
+
+
+# --- events ---------------------------------------------------------------------------------------------------
+
+
+class SessionBegan(msgspec.Struct, frozen=True):
+    """The node has a lease, for the first time or after a gap. Claims may be made in the name of this session."""
+
+    session: int
+
+
+class SessionLost(msgspec.Struct, frozen=True):
+    """The node's lease has ended, or the ledger closed its session.
+    Nothing is claimed until the next SessionBegan."""
+
+
+class Assigned(msgspec.Struct, frozen=True):
+    """The partitions that this node owns now, each with its committed position."""
+
+    positions: Mapping[int, int]
+    queues: Mapping[int, str] = msgspec.field(default_factory=dict)
+    """The queue of each partition, if the log gives every queue partitions of its own."""
+    served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
+    """The queues that the owner of each partition serves (an empty set: all), if this node serves only some."""
+
+
+class HandlersKnown(msgspec.Struct, frozen=True):
+    """What the application registers, and how many tasks each kind of pool runs at once."""
+
+    handlers: Mapping[str, HandlerInfo]
+    slots: Mapping[str, int]
+    remote: frozenset[str] = frozenset()
+    """Those of the handlers that only remote workers have."""
+
+
+class RemoteWorker(msgspec.Struct, frozen=True):
+    lease: int
+    name: str
+    queues: frozenset[str]  # empty: all
+    code: bytes
+    takes: Mapping[str, str]  # ``HandlerInfo.takes`` of each of its handlers
+    rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes no more
+    is_near: bool = False  # whether this node is its gateway
+
+
+class WorkerReached(msgspec.Struct, frozen=True):
+    """This node reaches the remote worker with this lease, or no longer (None)."""
+
+    lease: int
+    worker: RemoteWorker | None
+
+
+LoadKey = tuple[int, str, bool]
+"""A lease, a lane, and whether the tasks are long."""
+
+
+class NodeLoad(msgspec.Struct, frozen=True, array_like=True):
+    """What one node uses and wants of the remote workers (node/coordinator/scheduling/fleet.py)."""
+
+    parts: dict[LoadKey, int] = {}
+    hungry: frozenset[tuple[str, str]] = frozenset()  # lanes and queues
+
+
+class OthersUse(msgspec.Struct, frozen=True):
+    node: str
+    load: NodeLoad
+
+
+class Unfollowed(msgspec.Struct, frozen=True):
+    """This node will hear no more of some tasks of a Work that a remote worker has or had. Their claim is not ours
+    to settle: the ledger is asked about them again after ``wait_ms``."""
+
+    number: int
+    runs: tuple[tuple[int, int], ...]  # positions: (first, count)
+    wait_ms: int
+
+
+class OthersAsked(msgspec.Struct, frozen=True):
+    """The answer to AskOthers, for each handler. It is None if no node that answered has the handler, and some did
+    not answer."""
+
+    known: Mapping[str, bool | None]
+
+
+class Forwarded(msgspec.Struct, frozen=True):
+    """The answer to Forward: the tasks are in their new places."""
+
+    ticket: int
+
+
+class WasRead(msgspec.Struct, frozen=True):
+    """The answer to Read. The next read starts at ``next_offset``. ``exhausted``:
+    the partition's end was reached."""
+
+    partition: int
+    epoch: int
+    items: tuple[Item, ...]
+    next_offset: int
+    exhausted: bool
+
+
+class MoreToRead(msgspec.Struct, frozen=True):
+    """Tasks were appended to these partitions; None: perhaps to any of them."""
+
+    partitions: frozenset[int] | None
+
+
+class TaskStopped(msgspec.Struct, frozen=True):
+    """Somebody has cancelled a task while it ran here. If it has not started yet, it must not start."""
+
+    id: TaskId
+
+
+class TasksCancelled(msgspec.Struct, frozen=True):
+    """The ledger has cancelled these tasks; None: perhaps any, because a snapshot replaced the ledger's state."""
+
+    ids: Ids | None
+
+
+class TasksEnded(msgspec.Struct, frozen=True):
+    """The ledger has these tasks executed or dead, or perhaps so. Tasks may wait for them (``after``)."""
+
+    ids: Ids
+
+
+class PlacesFreed(msgspec.Struct, frozen=True):
+    """The values with these keys may have a free place."""
+
+    keys: tuple[bytes, ...]
+
+
+class Answers(msgspec.Struct, frozen=True):
+    """The answer to Propose."""
+
+    ticket: int
+    answers: tuple[Answer, ...]
+
+
+class Reported(msgspec.Struct, frozen=True):
+    reports: tuple[Report, ...]
+
+
+class WasParked(msgspec.Struct, frozen=True):
+    """The answer to Park."""
+
+    ticket: int
+
+
+class Confirmed(msgspec.Struct, frozen=True):
+    """The answer to Confirm: our replica has applied all that any node had acknowledged before the Confirm."""
+
+    ticket: int
+
+
+class Deferred(msgspec.Struct, frozen=True):
+    """The answer to Defer."""
+
+    ticket: int
+
+
+class DelayedMoved(msgspec.Struct, frozen=True):
+    """The answer to MoveDelayed."""
+
+    ticket: int
+
+
+class DueLoaded(msgspec.Struct, frozen=True):
+    load: LoadDue
+    rows: tuple[Delayed, ...]
+
+
+class DueFetched(msgspec.Struct, frozen=True):
+    fetch: FetchDue
+    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
+    rest: tuple[Delayed, ...] = ()
+    """Rows that were asked for, too, but did not fit into the answer."""
+
+
+class DueEnqueued(msgspec.Struct, frozen=True):
+    """The answer to EnqueueDue. Tasks were appended to ``partitions``. ``left``: entries that cannot be decoded,
+    and so were not appended."""
+
+    enqueue: EnqueueDue
+    partitions: frozenset[int]
+    left: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+
+
+class LookedUp(msgspec.Struct, frozen=True):
+    """The answer to LookUp: the rows that the store has at these places, whatever their due time is."""
+
+    ticket: int
+    rows: tuple[Delayed, ...]
+    stored: frozenset[TaskId] = frozenset()
+    """With ``by_id``: those of the tasks that have a row, at whatever place."""
+
+
+class DelaysChanged(msgspec.Struct, frozen=True):
+    """Delayed tasks of these partitions were rescheduled, so what is known of them may be wrong."""
+
+    partitions: frozenset[int]
+
+
+class Tick(msgspec.Struct, frozen=True):
+    """Time has passed, or the ledger has changed, so waiting tasks may be free to run."""
+
+
+class EconomyChanged(msgspec.Struct, frozen=True):
+    """Whether proposals come steadily, and no node waits for a task's end (raft/consensus/economy.py)."""
+
+    saves: bool
+
+
+class Drain(msgspec.Struct, frozen=True):
+    """The node is about to stop: it claims nothing more, and running tasks may finish."""
+
+
+StoreAnswer = Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp | LinesLoaded
+Event = (
+    SessionBegan | SessionLost | Assigned | HandlersKnown | WasRead | MoreToRead | Answers | Reported
+    | WasParked | Confirmed | Deferred | DelayedMoved | DueLoaded | DueFetched | DueEnqueued | LookedUp
+    | DelaysChanged | TasksCancelled | TasksEnded | TaskStopped | OthersAsked | Forwarded | Tick | Drain
+    | EconomyChanged | WorkerReached | OthersUse | Unfollowed | PlacesFreed | LinesLoaded | FlowsWalked
+)  # fmt: skip
+
+
+# --- effects --------------------------------------------------------------------------------------------------
+
+
+class Read(msgspec.Struct, frozen=True):
+    partition: int
+    epoch: int
+    offset: int
+    tasks_max: int
+
+
+class Propose(msgspec.Struct, frozen=True):
+    """Propose commands to the ledger. While the outcome is unknown, propose them again with the same token."""
+
+    ticket: int
+    commands: tuple[Command, ...]
+    claimed: tuple[list[TaskSlice], ...] = ()
+    """The tasks of each Claim among the commands."""
+
+
+class Ready(NamedTuple):
+    """Since when tasks could run (epoch). Metrics need it."""
+
+    queue: str
+    since_ms: int
+
+
+class Dispatch(msgspec.Struct, frozen=True):
+    work: Work
+    ready: Ready | None = None
+    """None: it is unknown, or the tasks ran before, or this only checks them."""
+    seat: Seat | None = None
+    """The remote worker whose lease holds the claim."""
+    is_adopted: bool = False
+    """Whether another node has made the claim. Then the worker is only asked what became of the tasks."""
+
+
+class TellLoad(msgspec.Struct, frozen=True):
+    """Tell the other nodes ``Coordinator.take_load()`` soon."""
+
+
+class Park(msgspec.Struct, frozen=True):
+    ticket: int
+    tasks: tuple[ParkedTask, ...]
+    handler: str
+    has_attempt: bool
+    """Whether the tasks were claimed. Then a later ``Remember`` holds the attempt that says how they ended."""
+    notices: tuple[TaskBatch, ...] = ()
+    """Tasks that tell the application about the parked tasks. They are appended to the log once ``tasks`` are
+    stored. After a crash they may be appended again, but their keys make them run only once."""
+
+
+class Confirm(msgspec.Struct, frozen=True):
+    """Wait until our replica of the ledger has caught up with all that was acknowledged before."""
+
+    ticket: int
+
+
+class Defer(msgspec.Struct, frozen=True):
+    """Store these tasks durably until they are due (``log.delays.defer``). Then the position may pass them."""
+
+    ticket: int
+    tasks: tuple[Deferral, ...]
+
+
+class MoveDelayed(msgspec.Struct, frozen=True):
+    """Call ``log.delays.move`` for each of (places, new due time, old due time)."""
+
+    ticket: int
+    moves: tuple[tuple[tuple[LogPosition, ...], int, int], ...]
+
+
+class LookUp(msgspec.Struct, frozen=True):
+    """Ask the store for tasks that are due by their message: they may have been rescheduled."""
+
+    ticket: int
+    read: tuple[Fetched, ...]
+    by_id: bool = False
+    """Ask instead whether these tasks of one partition have an earlier copy there (second_copies.py)."""
+
+
+class AskOthers(msgspec.Struct, frozen=True):
+    """Ask the other nodes which of these handlers their application has."""
+
+    handlers: frozenset[str]
+
+
+class Forward(msgspec.Struct, frozen=True):
+    """Append these tasks to the given partitions, whose owners serve their queues."""
+
+    ticket: int
+    tasks: tuple[tuple[int, TaskBatch], ...]
+    """Each batch with its new partition."""
+
+
+class Remember(msgspec.Struct, frozen=True):
+    """Write these attempts to the history."""
+
+    attempts: tuple[Attempt, ...]
+
+
+class CheckUnsure(msgspec.Struct, frozen=True):
+    """Tell people that the check of these tasks could not tell, and why. It is asked again."""
+
+    ids: Ids
+    handler: str
+    reason: str
+
+
+class Release(msgspec.Struct, frozen=True):
+    """The ledger knows how these tasks of a Work ended: the work journal may forget them."""
+
+    number: int
+    at: int
+    count: int
+
+
+StoreRead = LoadDue | FetchDue | LookUp | LoadLines
+Effect = (
+    Read | Propose | Dispatch | Park | Confirm | Remember | CheckUnsure | Release | WalkFlows
+    | Defer | MoveDelayed | LoadDue | FetchDue | EnqueueDue | LookUp | AskOthers | Forward | TellLoad
+    | LoadLines
+)  # fmt: skip
+
+
+# --- what people see ------------------------------------------------------------------------------------------
+
+
+class PartitionView(msgspec.Struct, frozen=True):
+    """The state of a partition, as its owner knows it (``PartitionStatus`` in node/api.py has the same fields)."""
+
+    partition: int
+    position: int
+    frontier: int
+    waiting: int = 0
+    delayed: int = 0
+    running: int = 0
+    suspect: int = 0
+    in_hand: int = 0
+    in_hand_untimed: int = 0

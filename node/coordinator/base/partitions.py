@@ -1,0 +1,399 @@
+"""The partitions that a node owns: what was read of each, what waits, and how far each is settled (pure).
+
+Tasks settle out of order, but a log keeps only one committed position for each partition. A position moves over a
+task only after ``settled`` was called for that task: committing a position above an unsettled task would lose the
+task in a crash. Nor does it move over a task that was left in the log (left_tasks.py).
+
+Each ownership of a partition is an *epoch*. Tasks that were read under an earlier epoch may still be settled in the
+ledger, but they neither wait here nor move the position, because the partition's next owner reads them again.
+"""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from oncekeeper.log.delay_port import has_order
+from oncekeeper.log.port import Fetched, Gap
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.left_tasks import LeftLine, LeftTasks
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
+from oncekeeper.node.coordinator.base.slices import Left, LineName, SliceState, TaskSlice, line_name
+from oncekeeper.node.coordinator.base.timed_waits import TimedWaits
+from oncekeeper.raft.ledger.commands import Outcome
+
+_WAITING = {Outcome.HELD: SliceState.HELD, None: SliceState.ELSEWHERE}
+READ_AGAIN_MIN = 256
+"""A second read asks for at least this many tasks, because most of them may belong to other lines."""
+
+
+class Offsets:
+    """The settled offsets of one partition, counted from the position at which this node took it over.
+
+    It keeps the settled intervals above the position, merged: its size grows with the gaps, not with the tasks.
+    """
+
+    def __init__(self, position: int) -> None:
+        self.position = position
+        """All offsets below this one are settled; this one is not."""
+        self.settled_above = 0
+        """How many offsets above the position are settled."""
+        self._starts: list[int] = []
+        self._ends: list[int] = []
+
+    def settle(self, start: int, count: int) -> bool:
+        """Marks ``count`` offsets from ``start`` on as settled. Returns whether the position moved."""
+        end = start + count
+        if end <= self.position:
+            return False
+        start = max(start, self.position)
+        # All intervals that touch [start, end] become one.
+        low = bisect_left(self._ends, start)
+        high = low
+        while high < len(self._starts) and self._starts[high] <= end:
+            self.settled_above -= self._ends[high] - self._starts[high]
+            start = min(start, self._starts[high])
+            end = max(end, self._ends[high])
+            high += 1
+        if start == self.position:
+            del self._starts[:high], self._ends[:high]
+            self.position = end
+            return True
+        self._starts[low:high] = [start]
+        self._ends[low:high] = [end]
+        self.settled_above += end - start
+        return False
+
+    def has(self, offset: int) -> bool:
+        at = bisect_left(self._ends, offset + 1)
+        return offset < self.position or (at < len(self._starts) and self._starts[at] <= offset)
+
+    def reopen(self, start: int, count: int) -> None:
+        """Takes ``settle`` back for ``count`` offsets from ``start`` on, which must all be settled."""
+        end = start + count
+        if start < self.position:
+            at, until, self.position = 0, self.position, start
+            self.settled_above += until - end
+        else:
+            at = bisect_left(self._ends, end)
+            until = self._ends[at]
+            self.settled_above -= count
+            if self._starts[at] < start:
+                self._ends[at] = start
+                at += 1
+            else:
+                del self._starts[at], self._ends[at]
+        if end < until:
+            self._starts.insert(at, end)
+            self._ends.insert(at, until)
+
+
+@dataclass(slots=True)
+class _Partition:
+    epoch: int
+    offsets: Offsets
+    """Tasks that were left count as settled here, so that the gaps between them take no memory."""
+    next_offset: int
+    committed: int
+    reading: bool = False
+    reads_little: bool = False
+    """Whether the last read had many tasks with a rule for their value."""
+    exhausted: bool = False
+    has_grown: bool = False
+    """Whether tasks were appended while the partition was being read. The read may have missed them."""
+    left: LeftTasks = field(default_factory=LeftTasks)
+    reads_again: LineName | None = None
+    """During a second read: the line whose left tasks are being read. None if the read continues at
+    ``next_offset``."""
+    left_hidden: bool = False
+    """Whether the log did not return tasks that had been left there."""
+    old_end: int = 0
+    """Tasks below this offset were stored so long ago that the ledger may have forgotten a run of them."""
+
+    @property
+    def position(self) -> int:
+        """All tasks below this offset are settled."""
+        return min([self.offsets.position, *(line.first for line in self.left.lines.values())])
+
+    def in_memory(self) -> int:
+        """Returns how many tasks were read, and are neither settled nor left."""
+        return self.next_offset - self.offsets.position - self.offsets.settled_above
+
+
+class Partitions:
+    def __init__(self, settings: CoordinatorSettings) -> None:
+        self._settings = settings
+        self._epochs = itertools.count(1)
+        self._owned: dict[int, _Partition] = {}
+        self._waiting = TimedWaits()
+        self.queues: Mapping[int, str] = {}
+        """The queue of each partition. Empty if the log mixes the queues in its partitions."""
+        self.paused: frozenset[str] = frozenset()
+        """The queues that are paused now."""
+        self.passed_in_order: Left[TaskSlice] = Left()
+        """Tasks with an order that the position may pass now. Their lines may be waiting for them."""
+
+    def assign(self, positions: Mapping[int, int]) -> frozenset[int]:
+        """Owns exactly these partitions from now on, new ones from the given positions.
+
+        Returns the partitions that were given up.
+        """
+        gone = frozenset(self._owned.keys() - positions.keys())
+        for number in gone:
+            del self._owned[number]
+        for number in sorted(positions.keys() - self._owned.keys()):
+            at = positions[number]
+            self._owned[number] = _Partition(next(self._epochs), Offsets(at), at, at)
+        if gone:
+            self._waiting.take_if(lambda piece, _: piece.partition in gone)
+        return gone
+
+    def __len__(self) -> int:
+        return len(self._owned)
+
+    def epochs(self) -> dict[int, int]:
+        """The partitions that are ours and not paused, each with its epoch."""
+        return {
+            number: partition.epoch for number, partition in self._owned.items() if not self.is_paused(number)
+        }
+
+    def all_epochs(self) -> dict[int, int]:
+        """The same with the paused ones."""
+        return {number: partition.epoch for number, partition in self._owned.items()}
+
+    def is_paused(self, number: int) -> bool:
+        """Whether the partition is not read now, because all its tasks are of a paused queue."""
+        return bool(self.queues) and self.queues.get(number) in self.paused
+
+    def position(self, number: int) -> int:
+        return self._owned[number].offsets.position
+
+    def is_ours(self, piece: TaskSlice) -> bool:
+        return self.is_current(piece.partition, piece.epoch)
+
+    def is_current(self, number: int, epoch: int) -> bool:
+        partition = self._owned.get(number)
+        return partition is not None and partition.epoch == epoch
+
+    def settled(self, piece: TaskSlice) -> None:
+        """The ledger has these tasks executed, dead or cancelled, or they were parked: the position may pass."""
+        piece.enter(SliceState.PASSED)
+        if self.is_ours(piece):
+            offsets = self._owned[piece.partition].offsets
+            for first, count in piece.places():
+                offsets.settle(first, count)
+            if piece.batch.per and has_order(piece.batch):
+                self.passed_in_order.append(piece)
+
+    def is_in_hand(self, number: int, offset: int) -> bool:
+        """Whether the task was read, and the position may not pass it yet."""
+        partition = self._owned[number]
+        return offset < partition.next_offset and not partition.offsets.has(offset)
+
+    def passed(self, number: int, gap: Gap) -> None:
+        """Counts a gap in the log as settled: no task was written at these offsets, or they were deleted."""
+        self._owned[number].offsets.settle(gap.base, gap.count)
+
+    def moved(self) -> dict[int, int]:
+        """Returns the positions that moved since the last call."""
+        moved = {}
+        for number, partition in self._owned.items():
+            if (position := partition.position) > partition.committed:
+                moved[number] = partition.committed = position
+        return moved
+
+    def is_old(self, item: Fetched) -> None:
+        """Notes that the ledger may have forgotten a run of these tasks, and of all tasks below them in the log."""
+        partition = self._owned[item.partition]
+        partition.old_end = max(partition.old_end, item.end)
+
+    def may_have_run(self, piece: TaskSlice) -> bool:
+        """Whether a task that the ledger calls new may have run so long ago that the ledger has forgotten it.
+
+        If the task has a row in the store of delayed tasks, the row tells:
+        rows are deleted when their task has run.
+        """
+        if piece.row is not None:
+            return piece.row.may_have_run
+        return self.is_ours(piece) and piece.offset < self._owned[piece.partition].old_end
+
+    # --- waiting by time --------------------------------------------------------------------------------------
+
+    def wait(self, piece: TaskSlice, until_ms: int, why: Outcome | None, value: bytes = b"") -> None:
+        """Lets the piece wait. ``why``: NEW if only the due time in its message is ahead; None if only another
+        node has its handler; else the ledger's outcome. ``value``: the key for which ``take_freed`` ends the
+        wait early."""
+        piece.enter(_WAITING.get(why, SliceState.TIMED))
+        if self.is_ours(piece):
+            self._waiting.add(piece, until_ms, why, value)
+
+    def waits_for(self, values: Iterable[bytes]) -> bool:
+        return self._waiting.has_any(values)
+
+    def take_freed(self, values: Iterable[bytes]) -> list[TaskSlice]:
+        return self._waiting.take_of(values)
+
+    def take_early(self, numbers: frozenset[int]) -> list[TaskSlice]:
+        """Takes out and returns the delayed tasks of these partitions that the ledger does not grant yet."""
+
+        def is_meant(piece: TaskSlice, why: Outcome | None) -> bool:
+            return why is Outcome.EARLY and piece.partition in numbers and piece.is_delayed
+
+        return self._waiting.take_if(is_meant)
+
+    def waiting(self) -> list[tuple[TaskSlice, Outcome | None]]:
+        return list(self._waiting)
+
+    def due(self, now_ms: int) -> Iterable[TaskSlice]:
+        return self._waiting.due(now_ms)
+
+    def next_due_ms(self) -> int | None:
+        return self._waiting.next_due_ms()
+
+    # --- reading ----------------------------------------------------------------------------------------------
+
+    def owns_any(self, numbers: frozenset[int]) -> bool:
+        return not self._owned.keys().isdisjoint(numbers)
+
+    def more(self, numbers: frozenset[int] | None) -> bool:
+        """Reads these partitions again, because tasks may have been appended to them; None: all partitions.
+
+        Returns False if none of them is ours."""
+        ours = self._owned.keys() if numbers is None else numbers & self._owned.keys()
+        for number in ours:
+            partition = self._owned[number]
+            partition.exhausted = partition.left_hidden = False
+            partition.has_grown = partition.reading
+        return numbers is None or bool(ours)
+
+    def left(self, number: int) -> LeftTasks:
+        return self._owned[number].left
+
+    def leave(self, piece: TaskSlice) -> None:
+        """Leaves tasks in the log that were just read. They are read again when their line needs them."""
+        partition = self._owned[piece.partition]
+        partition.left.leave(line_name(piece.batch), piece.offset, piece.count, piece.ready_ms)
+        partition.offsets.settle(piece.offset, piece.count)
+
+    def take_back(
+        self, number: int, line: LineName, pieces: list[TaskSlice], end: int, since_ms: int
+    ) -> None:
+        """Notes that ``pieces`` are in memory again. They are all that the line had left in the log below
+        ``end``."""
+        partition = self._owned[number]
+        for piece in pieces:
+            partition.offsets.reopen(piece.offset, piece.count)
+        partition.left.taken(line, end, sum(piece.count for piece in pieces), since_ms)
+
+    def reads(
+        self, room: int, needs: Callable[[str], bool], wanted: Callable[[LineName, int, LeftLine], int]
+    ) -> list[m.Read]:
+        """Returns what to read next, for at most about ``room`` tasks.
+
+        ``needs``: whether a queue that has partitions of its own needs tasks. ``wanted``: how many tasks a line
+        wants back, of those that it has left in a partition.
+        """
+        reads = []
+        for number, partition in self._owned.items():
+            if room <= 0:
+                break
+            # Second reads may go up to twice ``window_max``, because tasks in memory may be waiting for left ones.
+            in_memory = partition.in_memory()
+            if partition.reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
+                continue
+            may_go_on = not partition.exhausted and in_memory < self._settings.window_max
+            may_go_on = may_go_on and (not self.queues or needs(self.queues.get(number, "")))
+            offset, count, again = partition.next_offset, room if may_go_on else 0, None
+            # Second reads take turns with reading on, so that a busy line does not hide the tasks behind it.
+            if (
+                partition.left.lines
+                and not partition.left_hidden
+                and not (may_go_on and partition.reads_again)
+            ):
+                for line, left in partition.left.lines.items():
+                    if (tasks := wanted(line, number, left)) > 0:
+                        offset, count, again = left.first, max(tasks, READ_AGAIN_MIN), line
+                        break
+            if count:
+                partition.reading, partition.reads_again = True, again
+                bounds = self._settings.values if partition.reads_little else self._settings
+                tasks_max = min(count, room, bounds.read_max)
+                room -= tasks_max
+                reads.append(m.Read(number, partition.epoch, offset, tasks_max))
+        return reads
+
+    def was_read(self, event: m.WasRead) -> bool:
+        """Returns False if the partition was given up meanwhile: its next owner reads these tasks."""
+        partition = self._owned.get(event.partition)
+        if partition is None or partition.epoch != event.epoch:
+            return False
+        has_grown, partition.has_grown = partition.has_grown, False
+        partition.reading = False
+        if partition.reads_again:
+            # If the log does not show them, look again when it has changed.
+            is_hidden = event.next_offset <= partition.left.lines[partition.reads_again].first
+            partition.left_hidden = is_hidden and not has_grown
+        else:
+            # A small read may have stopped before a large row.
+            partition.exhausted = event.exhausted and not (has_grown or partition.reads_little)
+            partition.next_offset = event.next_offset
+        return True
+
+    def had_rules(self, number: int, tasks: int) -> None:
+        """So many tasks of the last read had a rule for their value."""
+        self._owned[number].reads_little = 2 * tasks >= self._settings.values.read_max
+
+    def read_to(self, number: int) -> int:
+        return self._owned[number].next_offset
+
+    def read_again(self, number: int) -> LineName | None:
+        """Returns the line for which the partition was read last, if that was a second read."""
+        return self._owned[number].reads_again
+
+    # --- what people see --------------------------------------------------------------------------------------
+
+    def views(
+        self,
+        ready: Iterable[TaskSlice],
+        kept: Iterable[TaskSlice],
+        doubted: Iterable[TaskSlice],
+        in_hand: Mapping[int, int],
+        further_ready: Mapping[int, int],
+    ) -> list[PartitionView]:
+        """Counts the tasks of each partition. Unsettled ones that are not ready, delayed or suspects are running.
+
+        ``kept``: on their way to the store of delayed tasks. ``in_hand``: tasks that came from there; they are
+        counted as ready, delayed and so on like all others, but stand below the position. ``further_ready``: how
+        many tasks wait in the lines of their values, or in the store for room in memory.
+        """
+        early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
+        elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]
+        waiting, delayed, suspects = _counts((*ready, *elsewhere)), _counts((*early, *kept)), _counts(doubted)
+        views = []
+        for number, partition in sorted(self._owned.items()):
+            left = partition.left.tasks
+            unsettled = partition.in_memory() + left + in_hand.get(number, 0)
+            ready_here = waiting.get(number, 0) + left + further_ready.get(number, 0)
+            counted = ready_here + delayed.get(number, 0) + suspects.get(number, 0)
+            views.append(
+                PartitionView(
+                    partition=number,
+                    position=partition.position,
+                    frontier=partition.next_offset,
+                    waiting=ready_here,
+                    delayed=delayed.get(number, 0),
+                    running=max(0, unsettled - counted),
+                    suspect=suspects.get(number, 0),
+                    in_hand=in_hand.get(number, 0),
+                )
+            )
+        return views
+
+
+def _counts(pieces: Iterable[TaskSlice]) -> dict[int, int]:
+    counts: dict[int, int] = {}
+    for piece in pieces:
+        counts[piece.partition] = counts.get(piece.partition, 0) + piece.count
+    return counts

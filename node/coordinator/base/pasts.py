@@ -1,0 +1,30 @@
+"""Divides slices by what the ledger remembers of their tasks' earlier attempts (dedup/pasts.py) (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+from oncekeeper.dedup.pasts import NO_PAST, Past
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+
+T = TypeVar("T")
+
+
+def divided(piece: TaskSlice, spans: Iterable[tuple[int, T]]) -> Iterator[tuple[TaskSlice, T]]:
+    """Yields a part of the piece for each (count, value), with the value."""
+    at = 0
+    for count, value in spans:
+        yield piece.part(at, count), value
+        at += count
+
+
+def by_past(ledger: LedgerReads, piece: TaskSlice) -> Iterable[tuple[TaskSlice, Past]]:
+    """Returns the parts of the piece whose tasks have the same past."""
+    return divided(piece, ledger.pasts(piece.ids)) if ledger.has_pasts else ((piece, NO_PAST),)
+
+
+def past_of(ledger: LedgerReads, piece: TaskSlice) -> Past:
+    """Returns the past of a piece that ``by_past`` has returned, or of a part of it."""
+    return ledger.pasts(piece.ids)[0][1] if ledger.has_pasts else NO_PAST

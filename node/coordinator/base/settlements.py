@@ -1,0 +1,230 @@
+"""Turns what a worker reported of a claimed task into the settlement that the ledger gets (pure)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, ids_of, key_places
+from oncekeeper.dedup.pasts import Past
+from oncekeeper.message.firings import scheduled_ms
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.history.model import Attempt, Ending
+from oncekeeper.raft.ledger.commands import Lost, Result, Settlement
+from oncekeeper.worker.causes import Cause, cause_of_text
+from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Work
+
+
+@dataclass(slots=True)
+class Closing:
+    """A claim that is being settled: its tasks, how they ended, and what goes to the history."""
+
+    piece: TaskSlice
+    fence: int
+    session: int
+    attempt: int
+    claimed_ms: int
+    started_ms: int = 0
+    ended_ms: int = 0
+    run_us: float = 0  # the mean of the tasks of one report; 0: unknown
+    results: tuple[bytes, ...] | None = None
+    error: str = ""
+    trace: str = ""
+    cause: Cause | None = None
+    number: int = 0  # the Work in which the tasks were handed over; 0: none, or released already
+    number_at: int = 0
+    start_by_ms: int = 0  # until when it must have started; 0: at any time
+    grace_ms: int = 0
+    result: Result = Result.DONE
+    delay_ms: int = 0  # how long a task that is tried again waits; before ended(): what the handler asked for
+    culprit: Culprit = Culprit.ITSELF
+    doubt: Lost = Lost.STARTED
+
+    def ended(self, result: Result, delay_ms: int = 0) -> Closing:
+        self.result = result
+        self.delay_ms = delay_ms
+        return self
+
+    def doubted(self, doubt: Lost, away_ms: int = 0) -> Closing:
+        """``away_ms``: how long a program elsewhere may still run the tasks."""
+        self.doubt = doubt
+        return self.ended(Result.DOUBT, away_ms)
+
+    def part(self, at: int, count: int) -> Closing:
+        if count == self.piece.count:
+            return self
+        results = self.results[at : at + count] if self.results is not None else None
+        return replace(self, piece=self.piece.part(at, count), results=results, number_at=self.number_at + at)
+
+    def for_history(self, node: str, late: bool) -> list[Attempt]:
+        """Returns the rows for the history. ``late``: the ledger refused the settlement."""
+        batch = self.piece.batch
+        ending = Ending.LAPSED if late else _ENDINGS[self.result]
+        cause = None
+        if self.error and ending in (Ending.RETRY, Ending.DEAD, Ending.DOUBT):
+            cause = self.cause or cause_of_text(self.error)
+        whole = Attempt(
+            ids=self.piece.ids,
+            queue=batch.queue,
+            handler=batch.handler,
+            node=node,
+            fence=self.fence,
+            attempt=self.attempt,
+            claimed_ms=self.claimed_ms,
+            started_ms=self.started_ms,
+            ended_ms=self.ended_ms or self.claimed_ms,  # without a worker, it ended when it was claimed
+            ending=ending,
+            results=self.results,
+            error=self.error,
+            trace=self.trace,
+            traceparent=batch.traceparent,
+            cause=cause,
+            ready_ms=self.piece.ready_ms if self.attempt == 1 else 0,
+            run_us=self.run_us,
+        )
+        if not (traceparents := self.piece.traceparents):
+            return [whole]
+        # A row has room for one trace.
+        return [
+            msgspec.structs.replace(
+                whole,
+                ids=ids_of((task_id,)),
+                results=self.results and self.results[at : at + 1],
+                traceparent=parent,
+            )
+            for at, (task_id, parent) in enumerate(zip(whole.ids, traceparents, strict=True))
+        ]
+
+
+_ENDINGS = {
+    Result.DONE: Ending.DONE,
+    Result.RETRY: Ending.RETRY,
+    Result.DEAD: Ending.DEAD,
+    Result.DOUBT: Ending.DOUBT,
+    Result.RELEASED: Ending.RELEASED,
+}
+
+
+class Closings:
+    """Closings that wait for the next proposal."""
+
+    def __init__(self) -> None:
+        self._waiting: list[Closing] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
+    def __iter__(self) -> Iterator[Closing]:
+        return iter(self._waiting)
+
+    def append(self, closing: Closing) -> None:
+        closing.piece.enter(SliceState.SETTLING)
+        self._waiting.append(closing)
+
+    @property
+    def are_done(self) -> bool:
+        return all(closing.result is Result.DONE for closing in self._waiting)
+
+    def pieces(self) -> list[TaskSlice]:
+        return [closing.piece for closing in self._waiting]
+
+    def gather(self) -> Iterator[tuple[int, tuple[Settlement, ...], list[Closing]]]:
+        """Yields one Settle for each session: (session, settlements, closings in the order of the settlements)."""
+        waiting, self._waiting = self._waiting, []
+        # Closings with the same fence and result share a settlement. Range ids and keyed ids do not share one,
+        # because ``Ids`` puts range ids first, so the answers would not be in the order of the closings.
+        groups: dict[int, dict[tuple[int, Result, int, Lost, bool], list[Closing]]] = {}
+        for closing in waiting:
+            alike = (closing.fence, closing.result, closing.delay_ms, closing.doubt, is_keyed(closing.piece))
+            groups.setdefault(closing.session, {}).setdefault(alike, []).append(closing)
+        for session, by_kind in groups.items():
+            settlements = tuple(
+                Settlement(fence, gather_ids(closing.piece for closing in closings), result, delay_ms, doubt)
+                for (fence, result, delay_ms, doubt, _), closings in by_kind.items()
+            )
+            yield session, settlements, [closing for closings in by_kind.values() for closing in closings]
+
+
+def closings_of(closing: Closing, ended: Ended, info: HandlerInfo, past: Past | None) -> Iterator[Closing]:
+    """Yields how to settle a claim whose tasks started and ended like this. DEAD tasks must be parked first.
+
+    ``past``: None while the ledger's version remembers none. Then every lost attempt uses up a retry."""
+    match ended:
+        case Ended.DONE:
+            yield closing.ended(Result.DONE)
+        case Ended.INVALID:
+            yield closing.ended(Result.DEAD)
+        case Ended.RAISED:
+            yield from _failed(closing, info, past)
+        case _ if info.on_doubt == "rerun" and (closing.culprit is Culprit.ITSELF or past is None):
+            yield from _failed(closing, info, past)
+        case _:
+            # Also with "rerun": the ruling that lets the task run again uses up no retry.
+            doubt = Lost.SHARED if closing.culprit is Culprit.ANY_TASK else Lost.STARTED
+            yield closing.doubted(doubt, closing.delay_ms if ended is Ended.TIMED_OUT else 0)
+
+
+def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[Closing]:
+    failures = closing.attempt if past is None else past.failures(closing.attempt)
+    if failures > info.retries:
+        yield closing.ended(Result.DEAD)
+        return
+    for at in range(closing.piece.count):
+        single = closing.part(at, 1)
+        delay_ms = closing.delay_ms or retry_delay_ms(single.piece.ids, failures, info)
+        yield single.ended(Result.RETRY, delay_ms)
+
+
+def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
+    """Whether the tasks were refused before their handler was called. An error that a handler raises has a
+    ``cause``. Programs in other languages report no causes, so for them this returns False."""
+    return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
+
+
+def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
+    """Returns why a task that was granted this attempt is a dead letter instead; "" if it may run."""
+    if past.is_given_up(info.retries):
+        how = "its handler gave up" if past.gave_up else "it failed, and had no retry left"
+        return f"{how}; the error was lost with the node"
+    if attempt > info.retries + 1 + lost_attempts_max:
+        return f"attempt {attempt}: its worker or node was lost too often"
+    return ""
+
+
+def retry_delay_ms(ids: Ids, attempt: int, info: HandlerInfo) -> int:
+    """Returns an exponentially growing delay, of which the upper half is random (jitter).
+
+    The random part is computed from the id, so that a simulation can be repeated exactly.
+
+    Source: Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
+    """
+    longest = min(info.retry_delay_ms_max, info.retry_delay_ms << min(attempt - 1, 30))
+    text = f"{ids.runs}{ids.keys}{attempt}".encode()
+    draw = int.from_bytes(hashlib.blake2b(text, digest_size=4).digest(), "big") / 2**32
+    return int(longest * (0.5 + draw / 2))
+
+
+def make_work(number: int, mode: Mode, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> Work:
+    """Returns the Work that a worker gets for a piece."""
+    traceparents = piece.traceparents
+    return Work(
+        number=number,
+        mode=mode,
+        handler=info.name,
+        ids=piece.ids,
+        fence=fence,
+        attempt=attempt,
+        ttr_ms=piece.batch.ttr_ms or info.ttr_ms,
+        bodies=piece.bodies,
+        traceparent="" if traceparents else piece.batch.traceparent,
+        traceparents=traceparents,
+        tracestate=piece.batch.tracestate,
+        due_ms=piece.batch.due_ms,
+        scheduled_ms=scheduled_ms(piece.batch),
+        queue=piece.batch.queue,
+        after=piece.batch.after,
+        key_places=key_places(piece.batch.after),
+    )

@@ -1,0 +1,341 @@
+"""Task slices: neighbouring tasks of one batch of the log that are in the same state.
+
+A batch of 1,000 tasks is one slice while all of them are in the same state; otherwise it is split. So the
+coordinator's work grows with the number of slices, not of tasks, and it touches a body only when a worker gets it.
+Tasks that were submitted one by one are joined into slices (node/coordinator/joined_tasks.py).
+
+The parts of the coordinator hand slices to each other. Each part that takes a slice calls ``enter`` with the state
+that it stands for, and ``MOVES`` has the transitions that are allowed. In the code a single slice is a ``piece``,
+because ``slice`` is a built-in of Python.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+from operator import attrgetter
+from typing import ClassVar, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.log.delay_port import Delayed
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.raft.ledger.commands import Span
+
+T = TypeVar("T")
+LineName = tuple[str, str, int | None]
+"""A queue, a handler, and the priority with which the tasks were submitted."""
+line_name: Callable[[TaskBatch], LineName] = attrgetter("queue", "handler", "priority")
+
+
+class SliceState(Enum):
+    """What this node does with the tasks of a slice now, as the end of a sentence for people."""
+
+    SORTING = "has just read it"
+    READY = "has read it, and claims it when a worker is free"
+    CLAIMING = "is claiming it"
+    RUNNING = "has handed it to a worker"
+    SETTLING = "is telling the ledger how it ended"
+    TIMED = "keeps it until its time has come"
+    HELD = "has read it, and waits until the node that claimed it has settled it"
+    ELSEWHERE = "does not run such tasks, and waits for a node that does"
+    BLOCKED = "waits until the tasks before it were executed"
+    WALKING = "is looking up the tasks of the flow before it, in the log and the outbox"
+    IN_LINE = "keeps it in the line of its value"
+    FORWARDING = "is moving it to a node that serves its queue"
+    IN_DOUBT = "is looking for evidence whether it took effect"
+    STORING = "is writing it to the store of delayed tasks, or looks for it there"
+    PARKING = "is parking it in the log's store"
+    CONFIRMING = "is asking whether its replica of the ledger is up to date about it"
+    PASSED = "is done with it"
+
+
+_S = SliceState
+_LEFT: Final = frozenset({_S.ELSEWHERE, _S.FORWARDING})  # to other nodes
+_LINKED: Final = frozenset({_S.BLOCKED, _S.WALKING, _S.CONFIRMING, _S.IN_LINE})  # it may wait for other tasks
+MOVES: Final[Mapping[SliceState, frozenset[SliceState]]] = {
+    # to itself: after a Confirm a suspect that nobody holds is sorted anew
+    _S.SORTING: _LEFT
+    | _LINKED
+    | {_S.SORTING, _S.READY, _S.TIMED, _S.HELD, _S.IN_DOUBT, _S.STORING, _S.PARKING, _S.PASSED},
+    _S.READY: _LEFT | _LINKED | {_S.READY, _S.CLAIMING, _S.HELD, _S.SORTING, _S.STORING},
+    _S.CLAIMING: _LEFT
+    | _LINKED
+    | {_S.READY, _S.STORING, _S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD, _S.SORTING},
+    # to itself: another worker gets it. To HELD and back: a remote worker has it, and another node may follow it
+    _S.RUNNING: frozenset({_S.RUNNING, _S.SETTLING, _S.PARKING, _S.HELD}),
+    _S.SETTLING: frozenset({_S.PASSED, _S.TIMED, _S.STORING, _S.SORTING}),
+    _S.TIMED: frozenset({_S.SORTING, _S.STORING}),
+    _S.HELD: frozenset({_S.SORTING, _S.STORING, _S.HELD, _S.RUNNING}),
+    _S.ELSEWHERE: frozenset({_S.SORTING}),
+    _S.BLOCKED: frozenset({_S.SORTING, _S.STORING}),
+    _S.WALKING: frozenset({_S.SORTING, _S.STORING}),
+    _S.IN_LINE: frozenset({_S.SORTING, _S.STORING}),
+    _S.FORWARDING: frozenset({_S.PASSED}),
+    _S.IN_DOUBT: frozenset({_S.SORTING, _S.PARKING, _S.CONFIRMING}),
+    _S.STORING: _LEFT | _LINKED | {_S.READY, _S.HELD, _S.STORING, _S.SORTING, _S.PASSED},
+    _S.PARKING: frozenset({_S.SETTLING, _S.IN_DOUBT, _S.PASSED}),  # settle only what is stored
+    _S.CONFIRMING: frozenset({_S.SORTING, _S.PASSED}),
+    _S.PASSED: frozenset(),
+}
+"""From each state, the states that may follow. PASSED is the last one: the position may pass the tasks."""
+
+
+class WrongMove(Exception):
+    """The coordinator gave a slice a state that must not follow its last one."""
+
+
+class Seat(NamedTuple):
+    """The remote worker for which tasks are claimed, and what each of them takes there
+    (node/coordinator/scheduling/fleet.py)."""
+
+    lease: int
+    name: str
+    lane: str
+    parts: int
+
+
+class TaskSlice(msgspec.Struct, eq=False):
+    """``count`` tasks of ``batch`` from position ``at``, which stand at ``offset`` of a partition.
+
+    ``epoch`` is the number of this node's ownership of the partition. Tasks of an earlier epoch may still be
+    settled, but move no position. ``row`` is set if the tasks came from the store of delayed tasks
+    (oncekeeper/log/delay_port.py). Then the position has passed them already.
+    """
+
+    checks_moves: ClassVar[bool] = False
+    """Whether ``enter`` raises WrongMove. Tests and simulations set this. A running node does not stop because of a
+    wrong state, which is only shown to people: the ledger decides what may run."""
+
+    partition: int
+    epoch: int
+    offset: int
+    batch: TaskBatch
+    at: int
+    count: int
+    row: Delayed | None = None
+    state: SliceState = SliceState.SORTING
+    ready_ms: int = 0
+    """Since when they could run (epoch), for people; 0: unknown."""
+    weight: int = 0
+    """The bytes of the whole batch if its tasks are large, else 0 (body_room.py)."""
+    turn: tuple[int, int] | None = None
+    """Its place among the tasks that wait for a claim (fair_queues.py). It keeps the place until it runs."""
+    is_sure: bool = False
+    """Whether our replica was confirmed to be up to date since this node last began to sort the piece."""
+    is_apart: bool = False
+    """Whether it waits and is counted in the lane APART. It is set before the piece waits for a claim."""
+    seat: Seat | None = None
+    """None: this node's own workers run it. It is set before each claim."""
+    _ids: Ids | None = None
+
+    def enter(self, state: SliceState) -> None:
+        if self.checks_moves and state not in MOVES[self.state]:
+            raise WrongMove(f"{self} must not become {state.name}")
+        self.state = state
+
+    @property
+    def ids(self) -> Ids:
+        if self._ids is None:
+            is_whole = self.count == len(self.batch.bodies)
+            self._ids = self.batch.ids if is_whole else self.batch.ids.part(self.at, self.count)
+        return self._ids
+
+    @property
+    def first_id(self) -> TaskId:
+        ids = self.ids
+        return ids.runs[0][0] if ids.runs else ids.keys[0]
+
+    @property
+    def offsets(self) -> Sequence[int]:
+        """The offset of each task."""
+        return range(self.offset, self.offset + self.count)
+
+    @property
+    def end(self) -> int:
+        """The highest offset plus one."""
+        return self.offset + self.count
+
+    @property
+    def traceparents(self) -> tuple[str, ...]:
+        """The ``traceparent`` of each task, if they do not share that of ``batch``."""
+        return ()
+
+    def places(self) -> Sequence[tuple[int, int]]:
+        """Returns the offsets as runs: (first, count)."""
+        return ((self.offset, self.count),)
+
+    def unjoined(self) -> Sequence[TaskSlice]:
+        """Returns the same tasks in slices of which each has one header and neighbouring offsets."""
+        return (self,)
+
+    @property
+    def own_batch(self) -> TaskBatch:
+        """A batch that has only the tasks of the piece."""
+        return self.batch.part(self.at, self.count)
+
+    @property
+    def bodies(self) -> tuple[bytes, ...]:
+        return self.batch.bodies[self.at : self.at + self.count]
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the store of delayed tasks decides when the tasks are due.
+
+        They came from there, or would go there if somebody rescheduled them.
+        """
+        return self.row is not None or is_delayed(self.batch)
+
+    def holds(self, task_id: TaskId) -> bool:
+        if isinstance(task_id, bytes):
+            return task_id in self.ids.keys
+        for start, count in self.ids.runs:  # noqa: SIM110 - any() takes three times as long
+            if start <= task_id < start + count:
+                return True
+        return False
+
+    def part(self, at: int, count: int) -> TaskSlice:
+        """The tasks ``at .. at + count - 1`` of this piece."""
+        if at == 0 and count == self.count:
+            return self
+        part = TaskSlice(
+            self.partition,
+            self.epoch,
+            self.offset + at,
+            self.batch,
+            self.at + at,
+            count,
+            self.row,
+            self.state,
+            self.ready_ms,
+            self.weight,
+        )
+        part.turn = self.turn
+        part.is_sure = self.is_sure
+        part.is_apart = self.is_apart
+        part.seat = self.seat
+        return part
+
+    def __repr__(self) -> str:
+        return (
+            f"TaskSlice({self.partition}@{self.offset}+{self.count} {self.batch.handler} {self.state.name})"
+        )
+
+
+class JoinedSlice(TaskSlice, kw_only=True):
+    """Two or more tasks that were submitted one by one.
+
+    ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
+    and may have gaps; ``offset`` is the lowest. Code that stores a task, or names its place, takes ``unjoined``. A
+    part with one task is a usual slice again, with the header that the task has in the log.
+
+    Tasks from the store have a row each, and all these rows have the same due time, or each that of its value.
+    ``row`` is one of them, so it does not tell where the tasks stand.
+    """
+
+    members: list[TaskSlice]
+    """Each task as it was read, in the order of ``ids``. They never change."""
+
+    @property
+    def offsets(self) -> Sequence[int]:
+        return [member.offset for member in self.members]
+
+    @property
+    def end(self) -> int:
+        return max(self.offsets) + 1
+
+    @property
+    def traceparents(self) -> tuple[str, ...]:
+        return tuple([member.batch.traceparent for member in self.members]) if self.batch.traceparent else ()
+
+    def places(self) -> Sequence[tuple[int, int]]:
+        offsets = self.offsets
+        if max(offsets) - self.offset + 1 == self.count:
+            return ((self.offset, self.count),)
+        return ids_of(sorted(offsets)).runs
+
+    def unjoined(self) -> Sequence[TaskSlice]:
+        return sorted((self.part(at, 1) for at in range(self.count)), key=lambda part: part.offset)
+
+    @property
+    def own_batch(self) -> TaskBatch:
+        raise TypeError(f"the tasks of {self} have no common header")
+
+    def part(self, at: int, count: int) -> TaskSlice:
+        if count == self.count:
+            return self
+        if count == 1:
+            return msgspec.structs.replace(
+                self.members[at],
+                state=self.state,
+                turn=self.turn,
+                is_sure=self.is_sure,
+                is_apart=self.is_apart,
+                seat=self.seat,
+            )
+        members = self.members[at : at + count]
+        offset = min([member.offset for member in members])
+        return msgspec.structs.replace(
+            self, offset=offset, at=self.at + at, count=count, members=members, _ids=None
+        )
+
+
+def is_delayed(batch: TaskBatch) -> bool:
+    """Whether the tasks have a due time, and are not the copy that was enqueued when that time came."""
+    return bool(batch.due_ms) and batch.then != ENQUEUED
+
+
+class Left(list[T]):
+    """A list that one part of the coordinator fills, and another part empties with ``take``."""
+
+    def take(self) -> Sequence[T]:
+        if not self:
+            return ()
+        taken = self[:]
+        self.clear()
+        return taken
+
+
+class SpanReader:
+    """Reads an answer that runs over the ids of several pieces in order, piece by piece."""
+
+    def __init__(self, spans: Iterable[Span]) -> None:
+        self._rest = iter(spans)
+        self._span: Span | None = None
+        self._left = 0
+
+    def take(self, piece: TaskSlice) -> list[tuple[TaskSlice, Span]]:
+        """Splits the piece where its answers differ, and returns each part with its answer."""
+        parts: list[tuple[TaskSlice, Span]] = []
+        at = 0
+        while at < piece.count:
+            if self._span is None or self._left == 0:
+                self._span = next(self._rest)
+                self._left = self._span.count
+            count = min(self._left, piece.count - at)
+            parts.append((piece.part(at, count), self._span))
+            at += count
+            self._left -= count
+        return parts
+
+
+def share_out(pieces: Iterable[TaskSlice], spans: Iterable[Span]) -> Iterator[tuple[TaskSlice, Span]]:
+    """Yields each piece, split where its answers differ, with its part of an answer for all ids in order."""
+    reader = SpanReader(spans)
+    for piece in pieces:
+        yield from reader.take(piece)
+
+
+def gather_ids(pieces: Iterable[TaskSlice]) -> Ids:
+    """Returns the ids of the pieces in order. All pieces must have range ids, or all keyed ids."""
+    runs: list[tuple[int, int]] = []
+    keys: list[bytes] = []
+    for piece in pieces:
+        runs.extend(piece.ids.runs)
+        keys.extend(piece.ids.keys)
+    return Ids(tuple(runs), tuple(keys))
+
+
+def is_keyed(piece: TaskSlice) -> bool:
+    return bool(piece.batch.ids.keys)

@@ -1,0 +1,1 @@
+"""Chooses which of the tasks that may start are claimed next, and for which workers."""

@@ -1,0 +1,199 @@
+"""The tasks that wait for one pool of workers, and which of them is next (pure).
+
+Between queues: start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). Each queue has a *start*, which grows
+by the slot time that its tasks take, divided by the queue's weight. The queue with the lowest start is next. So
+queues that have tasks waiting share the workers' time by their weights, however many tasks one of them has. A queue
+that was empty begins at the start of the queue that was served last. So it neither saves up time nor owes any.
+
+Within a queue: the task that has waited longest is next, where each step of ``priority`` counts like PRIORITY_MS of
+waiting (Jackson, "Some Problems in Queueing with Dynamic Priorities", 1960). So a task of a low priority waits for
+those of higher ones, but only for those that arrive within that time: it is never starved for ever.
+
+Usually a task has waited since this node has read it. Under a limit, it has waited since it could have run, because
+the nodes compare their tasks with each other (raft/ledger/waiting_line.py).
+
+Each handler of a queue has a *line* of its own. If no task of a handler may be claimed now, the others go on.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections import deque
+from collections.abc import Callable, Container, Iterator
+
+import msgspec
+
+from oncekeeper.log.delay_port import ENQUEUE, has_no_time
+from oncekeeper.node.coordinator.base.slices import LineName, SliceState, TaskSlice, is_delayed, line_name
+from oncekeeper.raft.ledger.waiting_line import Turn
+
+PRIORITY_MS = 10_000
+DUE_MS = 3_600_000
+"""Delayed tasks that are due go ahead of tasks of their queue that have waited for less than this."""
+
+
+class Line(msgspec.Struct, eq=False):
+    """The waiting tasks of one handler in one queue, the oldest first. Delayed ones have a line of their own."""
+
+    queue: _Queue
+    handler: str
+    is_due: bool
+    pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
+
+    @property
+    def turn(self) -> Turn:
+        return _turn_of(self.pieces[0])
+
+
+class _Queue(msgspec.Struct, eq=False):
+    name: str
+    start: float
+    tasks: int = 0
+    lines: dict[tuple[str, bool], Line] = {}
+    """None of them is empty."""
+
+
+class LineCounts:
+    """How many tasks wait, by LineName and by partition. The lanes of a node share one."""
+
+    def __init__(self) -> None:
+        self._counts: dict[LineName, dict[int, int]] = {}
+
+    def __iter__(self) -> Iterator[LineName]:
+        return iter(self._counts)
+
+    def __bool__(self) -> bool:
+        return bool(self._counts)
+
+    def add(self, piece: TaskSlice, count: int) -> None:
+        name = line_name(piece.batch)
+        counts = self._counts.get(name)
+        if counts is None:
+            counts = self._counts[name] = {}
+        total = counts[piece.partition] = counts.get(piece.partition, 0) + count
+        if not total:
+            del counts[piece.partition]
+            if not counts:
+                del self._counts[name]
+
+    def of(self, name: LineName) -> int:
+        return sum(self._counts.get(name, {}).values())
+
+    def in_partition(self, name: LineName, partition: int) -> int:
+        return self._counts.get(name, {}).get(partition, 0)
+
+
+class FairQueues:
+    def __init__(self, counts: LineCounts | None = None) -> None:
+        self._counts = LineCounts() if counts is None else counts
+        self._queues: dict[str, _Queue] = {}
+        self._served = 0.0  # the start of the queue that was served last
+        self._numbers = itertools.count()
+
+    def __bool__(self) -> bool:
+        """False if no task waits. A queue that has just become empty may still count."""
+        return bool(self._queues)
+
+    def push(
+        self, piece: TaskSlice, handler: str, now_ms: int, priority: int = 0, since_ms: int | None = None
+    ) -> None:
+        """Adds the piece to its line. A piece that comes back before it ran gets its old place again.
+
+        ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
+        ``now_ms``.
+        """
+        piece.enter(SliceState.READY)
+        is_due = piece.row is not None or (piece.is_delayed and piece.batch.then != ENQUEUE)
+        if piece.turn is None and since_ms is not None:
+            # Tasks that have only waited in the store for their turn are not ahead of those in the log.
+            is_timed = is_delayed(piece.batch) or (
+                piece.row is not None and not has_no_time(piece.row.due_ms)
+            )
+            rank = piece.ids.runs[0][0] if piece.ids.runs else piece.offset
+            piece.turn = since_ms - priority * PRIORITY_MS - (is_due and is_timed) * DUE_MS, rank
+        elif piece.turn is None:
+            piece.turn = now_ms - priority * PRIORITY_MS - is_due * DUE_MS, next(self._numbers)
+        queue = self._queues.get(piece.batch.queue)
+        if queue is None:
+            queue = self._queues[piece.batch.queue] = _Queue(piece.batch.queue, self._served)
+        elif not queue.tasks:
+            queue.start = max(queue.start, self._served)
+        line = queue.lines.get((handler, is_due))
+        if line is None:
+            line = queue.lines[handler, is_due] = Line(queue, handler, is_due)
+        if not line.pieces or piece.turn > _turn_of(line.pieces[-1]):
+            line.pieces.append(piece)
+        else:  # a piece with an equal turn is the rest of this piece, and stays behind it
+            bisect.insort_left(line.pieces, piece, key=_turn_of)
+        self._counts.add(piece, piece.count)
+        queue.tasks += piece.count
+
+    def next_line(self, paused: Container[str], blocked: Container[tuple[str, str]]) -> Line | None:
+        """Returns the line whose first task is next. Skips ``paused`` queues, and ``blocked`` pairs of queue and
+        handler."""
+        best: Line | None = None
+        for queue in self._queues.values():
+            if (
+                not queue.tasks
+                or queue.name in paused
+                or (best is not None and queue.start >= best.queue.start)
+            ):
+                continue
+            open_lines = [line for line in queue.lines.values() if (queue.name, line.handler) not in blocked]
+            if open_lines:
+                best = open_lines[0] if len(open_lines) == 1 else min(open_lines, key=lambda line: line.turn)
+        return best
+
+    def take(self, line: Line, count: int, cost: float, weight: int = 1) -> TaskSlice:
+        """Takes up to ``count`` tasks of the line's first piece. ``cost``: the slot time of one task."""
+        queue = line.queue
+        piece = line.pieces.popleft()
+        if count < piece.count:
+            line.pieces.appendleft(piece.part(count, piece.count - count))
+            piece = piece.part(0, count)
+        self._served = max(self._served, queue.start)
+        queue.start += piece.count * cost / weight
+        queue.tasks -= piece.count
+        self._counts.add(piece, -piece.count)
+        if not line.pieces:
+            self._ended(line)
+        return piece
+
+    def _ended(self, line: Line) -> None:
+        del line.queue.lines[line.handler, line.is_due]
+        if not line.queue.tasks:
+            # The start of an empty queue matters only while it is ahead of the others.
+            queues = self._queues.values()
+            for name in [each.name for each in queues if not each.tasks and each.start <= self._served]:
+                del self._queues[name]
+
+    def tasks(self, but: Container[str] = ()) -> int:
+        """How many tasks wait, without those of the queues ``but``."""
+        return sum([queue.tasks for queue in self._queues.values() if queue.name not in but])
+
+    def pieces(self) -> list[TaskSlice]:
+        return [
+            piece for queue in self._queues.values() for line in queue.lines.values() for piece in line.pieces
+        ]
+
+    def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
+        """Takes out and returns all pieces for which ``is_meant`` is true."""
+        dropped: list[TaskSlice] = []
+        for queue in list(self._queues.values()):
+            for line in list(queue.lines.values()):
+                taken = [piece for piece in line.pieces if is_meant(piece)]
+                if taken:
+                    line.pieces = deque(piece for piece in line.pieces if not is_meant(piece))
+                    dropped.extend(taken)
+                    for piece in taken:
+                        queue.tasks -= piece.count
+                        self._counts.add(piece, -piece.count)
+                    if not line.pieces:
+                        self._ended(line)
+        return dropped
+
+
+def _turn_of(piece: TaskSlice) -> Turn:
+    assert piece.turn is not None
+    return piece.turn

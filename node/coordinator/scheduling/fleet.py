@@ -1,0 +1,276 @@
+"""Which remote worker has room for the next tasks (pure).
+
+Every node claims tasks for every worker, so the nodes share each worker's slots. They tell each other how many
+slots they use, and for which queues they find no room: for those they are *hungry*.
+
+- A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
+  old. Then the worker refuses the second task, and that node leaves the worker alone for REST_MS.
+- While several nodes are hungry, each takes only its share of a worker's slots. Otherwise the node whose task has
+  just ended would always be first, and the tasks of the other partitions would wait. The shares turn with the
+  ledger's clock, so that a worker with one slot serves all nodes, too.
+
+A long task takes a whole slot. A short one takes a part, so that some wait at the worker while the ledger answers
+for the last ones. Nothing here decides whether a task may run: a wrong guess only costs time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.node.coordinator.base.messages import LedgerReads, LoadKey, NodeLoad, RemoteWorker
+from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+
+SLOT: Final = 40
+"""The parts of one slot. So at most this many short tasks are claimed for each slot."""
+SHORT_PARTS_MAX: Final = 32
+AHEAD_US: Final = 20_000
+"""A slot gets short tasks for about this much running time."""
+REST_MS: Final = 200
+TURN_MS: Final = 1_000
+HUNGRY_LOOK_MS: Final = 250
+WORKERS_A_LOOK: Final = 64
+"""In one lane. A claim for thousands of workers would keep every node busy for longer than its session lasts. And
+all nodes would take the same slots before they hear that the others are hungry."""
+
+
+class _Group(msgspec.Struct, eq=False):
+    """The workers that take the same tasks."""
+
+    queues: frozenset[str]
+    takes: Mapping[str, str]
+    size: int = 0
+    open: dict[str, OrderedDict[int, RemoteWorker]] = {}
+    """For each lane: the workers whose slots are not all taken by long tasks. The first one is next."""
+    near: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
+    """The leases of those that are connected to this node."""
+
+    def serves(self, queue: str) -> bool:
+        return not self.queues or queue in self.queues
+
+
+def parts_of(run_us: float, is_short: bool) -> int:
+    """Returns how many parts of a slot a task takes."""
+    return max(1, min(SHORT_PARTS_MAX, int(SLOT * run_us / AHEAD_US))) if is_short else SLOT
+
+
+class Fleet:
+    def __init__(self, ledger: LedgerReads, node: str) -> None:
+        self._ledger = ledger
+        self._node = node
+        self.workers: dict[int, RemoteWorker] = {}
+        """The workers that this node reaches, by their leases."""
+        self.by_queue: Counter[str] = Counter()
+        """How many of this node's tasks are at remote workers."""
+        self.has_news = False
+        """Whether ``load`` has changed. Whoever tells the other nodes resets it."""
+        self._groups: dict[tuple[frozenset[str], bytes], _Group] = {}
+        self._own: dict[LoadKey, int] = {}
+        self._others: dict[str, NodeLoad] = {}
+        self._used: Counter[LoadKey] = Counter()  # by all nodes
+        self._hungry: set[tuple[str, str]] = set()
+        self._was_hungry: set[tuple[str, str]] = set()
+        self._seated: defaultdict[str, set[int]] = defaultdict(set)  # in this look, by lane
+        self._rests_until_ms: dict[int, int] = {}
+        self._refused: RunMap[frozenset[str]] = RunMap()
+        """Tasks, and the handlers' types that they do not fit."""
+        self._now_ms = 0
+
+    # --- workers and other nodes --------------------------------------------------------------------------------
+
+    def know(self, lease: int, worker: RemoteWorker | None) -> bool:
+        """Notes a worker, or that it cannot be reached. Returns whether other queues or handlers are served now."""
+        before = set(self._groups)
+        if (former := self.workers.pop(lease, None)) is not None:
+            group = self._groups[former.queues, former.code]
+            group.size -= 1
+            group.near.pop(lease, None)
+            for workers in group.open.values():
+                workers.pop(lease, None)
+            if not group.size:
+                del self._groups[former.queues, former.code]
+        if worker is None:
+            self._rests_until_ms.pop(lease, None)
+        else:
+            self.workers[lease] = worker
+            group = self._groups.setdefault((worker.queues, worker.code), _Group(worker.queues, worker.takes))
+            group.size += 1
+            if worker.is_near:
+                group.near[lease] = None
+            for lane in worker.rooms:
+                self._list(worker, lane)
+        if len(self._groups) < len(before):
+            self._refused = RunMap()
+        return before != self._groups.keys()
+
+    def serves(self, queue: str) -> bool:
+        return any(group.serves(queue) for group in self._groups.values())
+
+    def is_at_work(self, queue: str, handler: str) -> bool:
+        """Whether a worker that takes such tasks has tasks of any node."""
+        workers = (self.workers.get(lease) for lease, _, _ in self._used)
+        return any(
+            each is not None and handler in each.takes and (not each.queues or queue in each.queues)
+            for each in workers
+        )
+
+    def others_use(self, node: str, load: NodeLoad) -> None:
+        before = self._others.get(node, NodeLoad()).parts
+        self._others[node] = load
+        for key in sorted({key for key, _ in before.items() ^ load.parts.items()}):
+            self._use(key, load.parts.get(key, 0) - before.get(key, 0))
+
+    def load(self) -> NodeLoad:
+        """Counts in whole slots. Otherwise each short task would cost the other nodes two messages."""
+        slots = ((key, (parts + SLOT // 2) // SLOT) for key, parts in self._own.items())
+        return NodeLoad({key: SLOT * count for key, count in slots if count}, frozenset(self._hungry))
+
+    def count(self, seat: Seat, queue: str, count: int) -> None:
+        """This node has claimed so many tasks for the seat's worker. ``count`` is negative if they have left it."""
+        key = seat.lease, seat.lane, seat.parts == SLOT
+        if total := self._own.get(key, 0) + count * seat.parts:
+            self._own[key] = total
+        else:
+            del self._own[key]
+        self._use(key, count * seat.parts)
+        self.by_queue[queue] += count
+        if not self.by_queue[queue]:
+            del self.by_queue[queue]
+        self.has_news = True
+
+    def _use(self, key: LoadKey, parts: int) -> None:
+        self._used[key] += parts
+        if not self._used[key]:
+            del self._used[key]
+        lease, lane, is_long = key
+        if is_long and (worker := self.workers.get(lease)) is not None:
+            self._list(worker, lane)
+
+    def _list(self, worker: RemoteWorker, lane: str) -> None:
+        workers = self._groups[worker.queues, worker.code].open.setdefault(lane, OrderedDict())
+        if SLOT * worker.rooms.get(lane, 0) > self._used[worker.lease, lane, True]:
+            workers[worker.lease] = worker
+        else:
+            workers.pop(worker.lease, None)
+
+    # --- finding room -------------------------------------------------------------------------------------------
+
+    def begin(self, now_ms: int) -> None:
+        """Begins a look at what may be claimed. ``end`` must follow."""
+        self._now_ms = now_ms
+        self._seated.clear()
+        self._was_hungry, self._hungry = self._hungry, set()
+
+    def end(self) -> None:
+        self.has_news |= self._hungry != self._was_hungry
+
+    def lacks_room(self, lane: str, queue: str) -> None:
+        if self.serves(queue):
+            self._hungry.add((lane, queue))
+
+    @property
+    def look_ms(self) -> int | None:
+        """When to look again, because a rest may be over or the shares may have turned."""
+        return self._now_ms + HUNGRY_LOOK_MS if self._hungry else None
+
+    def seat(
+        self, piece: TaskSlice, lane: str, parts: int, reserved: Mapping[str, int]
+    ) -> tuple[Seat, int] | None:
+        """Returns a worker for the first tasks of the piece, and how many it gets.
+
+        ``reserved``: for each queue, the slots that long tasks of other queues must not take."""
+        if len(self._seated[lane]) >= WORKERS_A_LOOK:
+            return None
+        queue, handler = piece.batch.queue, piece.batch.handler
+        count, unfit = self.unfit(piece)
+        for name, group in self._groups.items():
+            workers = group.open.get(lane)
+            if not workers or not group.serves(queue) or handler not in group.takes:
+                continue
+            if group.takes[handler] in unfit:
+                continue
+            rivals = self._rivals(group, lane)
+            kept = sum(slots for other, slots in reserved.items() if other != queue and group.serves(other))
+            if parts < SLOT:
+                self._prefer_near(group, lane)
+            for _ in range(len(workers)):
+                # Workers take turns. One without room goes to the end, too, or each call would look at it again.
+                lease, worker = next(iter(workers.items()))
+                workers.move_to_end(lease)
+                if self._rests_until_ms.get(lease, 0) > self._now_ms:
+                    continue
+                if (room := self._free(worker, lane, parts == SLOT, rivals, kept) // parts) > 0:
+                    self._groups[name] = self._groups.pop(name)  # groups take turns
+                    self._seated[lane].add(lease)
+                    # Tasks are spread, but not in less than a slot takes: each worker costs a claim and a message.
+                    spread = max(-(-count // len(workers)), SLOT // parts)
+                    return Seat(lease, worker.name, lane, parts), min(room, count, spread)
+        return None
+
+    def _prefer_near(self, group: _Group, lane: str) -> None:
+        """Lets a worker of this node be next if it has nothing to do. For a short task, the way through another
+        node would take longer than the task."""
+        if group.near:
+            lease = next(iter(group.near))
+            group.near.move_to_end(lease)
+            if lease in group.open[lane] and not (
+                self._used[lease, lane, False] or self._used[lease, lane, True]
+            ):
+                group.open[lane].move_to_end(lease, last=False)
+
+    def _rivals(self, group: _Group, lane: str) -> list[str]:
+        """Returns this node, and the others that are hungry for the group's workers."""
+        others = (
+            node
+            for node, load in self._others.items()
+            if any(each == lane and group.serves(queue) for each, queue in load.hungry)
+        )
+        return sorted([self._node, *others])
+
+    def _free(self, worker: RemoteWorker, lane: str, is_long: bool, rivals: list[str], kept: int) -> int:
+        """Returns how many parts of the worker's slots this node may still take."""
+        slots = worker.rooms[lane]
+        share, larger = divmod(slots, len(rivals))
+        if larger:
+            place = rivals.index(self._node) + worker.lease + self._ledger.now_ms // TURN_MS
+            share += place % len(rivals) < larger
+        long, short = (worker.lease, lane, True), (worker.lease, lane, False)
+        ours = SLOT * share - self._own.get(long, 0)
+        if is_long:
+            return min(ours, SLOT * max(1, slots - kept) - self._used[long])
+        return min(ours - self._own.get(short, 0), SLOT * slots - self._used[long] - self._used[short])
+
+    def rest(self, seat: Seat, now_ms: int) -> None:
+        """The worker has returned tasks without starting them."""
+        if seat.lease in self.workers:
+            self._rests_until_ms[seat.lease] = now_ms + REST_MS
+
+    # --- old and new code side by side --------------------------------------------------------------------------
+
+    def refused(self, piece: TaskSlice, takes: str, own_takes: str) -> bool:
+        """A handler with the types ``takes`` has refused the arguments of the tasks. Returns whether a worker has
+        one with other types. ``own_takes``: those in this node's own workers; "" if they cannot run the tasks."""
+        unfit = self._refused.spans(piece.ids)[0][1] or frozenset()
+        if not self._types(piece, own_takes) - unfit - {takes}:
+            self.forget(piece.ids)
+            return False
+        self._refused.set(piece.ids, unfit | {takes})
+        return True
+
+    def unfit(self, piece: TaskSlice) -> tuple[int, frozenset[str]]:
+        """Returns the types that have refused the first task of the piece, and for how many tasks that holds."""
+        count, unfit = self._refused.spans(piece.ids)[0] if self._refused else (piece.count, None)
+        return count, unfit or frozenset()
+
+    def forget(self, ids: Ids) -> None:
+        if self._refused:
+            self._refused.remove(ids)
+
+    def _types(self, piece: TaskSlice, own_takes: str) -> set[str]:
+        groups = (group for group in self._groups.values() if group.serves(piece.batch.queue))
+        return {own_takes, *(group.takes.get(piece.batch.handler, "") for group in groups)} - {""}

@@ -1,0 +1,205 @@
+"""How much a node may claim for one of its own pools of workers (pure).
+
+A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
+time and not a number of tasks. The target is twice what was finished of a handler in the last ``horizon_ms`` (an
+exponentially weighted rate), and never less than one task for each free slot and a small prefetch. So tasks of five
+microseconds are claimed by the thousand.
+
+The factor of two lets the claim grow while the workers keep up: it doubles with each round trip, as in TCP's slow
+start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk),
+the rate stops growing, and so does the claim.
+
+Handlers with ``on_doubt="rerun"`` get a longer horizon, because their suspects cost a rerun and no check.
+
+*Long* tasks (learned_classes.py) are claimed only for a slot that is free, and never for the last slots of a pool:
+these slots are kept for short tasks, so that they never wait behind long ones. While a task does not come back from
+the workers (``Working.stuck`` in node/coordinator/working.py), its handler counts as long, too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+
+from attrs import define, field
+
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
+from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues
+from oncekeeper.node.coordinator.scheduling.learned_classes import LONG, SHORT, UNKNOWN, LearnedClasses
+from oncekeeper.worker.messages import (
+    HandlerInfo,
+    RecentMean,
+    pulled_lane,
+)
+
+RATE_MS = 50.0  # time constant of the exponentially weighted rate
+GROWTH = 2.0
+RUN_US_UNKNOWN = 10_000.0  # a first guess, replaced by the first report
+AHEAD_US = 1_000_000  # while tasks take longer than this, long tasks are claimed only for free places
+ISOLATED_WORK_US = 10_000  # running time of one Work of isolated tasks
+ISOLATED_TASKS_MAX = 32
+
+
+class HandlerFlow:
+    """How fast the tasks of one handler run, and how many of them this node has claimed."""
+
+    __slots__ = ("_rate", "_rate_ms", "_run_us", "by_queue", "length", "outstanding", "run_us", "stuck")
+
+    def __init__(self) -> None:
+        self.run_us = RUN_US_UNKNOWN
+        self._run_us = RecentMean()
+        self.outstanding = 0  # claimed, or being claimed, and not back from the workers
+        self.by_queue: Counter[str] = Counter()  # the same, for each queue
+        self.length: str | None = None  # as ``Lane.length`` found it last; None: to be found anew
+        self.stuck = False  # whether some of its tasks have been at the workers for longer than STUCK_MS
+        self._rate = 0.0  # tasks a millisecond, at _rate_ms
+        self._rate_ms = 0
+
+    def measured(self, count: int, busy_us: int) -> None:
+        """Handlers took ``busy_us`` in all for ``count`` tasks."""
+        self.run_us = max(1.0, self._run_us.add(count, busy_us))
+
+    def finished(self, count: int, now_ms: int) -> None:
+        self._rate = self.rate(now_ms) + count / RATE_MS
+        self._rate_ms = now_ms
+
+    def rate(self, now_ms: int) -> float:
+        """Returns how many tasks a millisecond were finished recently."""
+        return self._rate * math.exp((self._rate_ms - now_ms) / RATE_MS) if self._rate else 0.0
+
+
+@define(eq=False, slots=False)
+class Lane:
+    """One pool of workers: the handlers that run in it, and the tasks that wait for it."""
+
+    slots: int
+    _settings: CoordinatorSettings
+    _learned: LearnedClasses
+    _ahead: int = 0  # how many of the slots only hold tasks that are claimed ahead, and run nothing
+    number: int = 0  # its name in the ledger's line for limits
+
+    name: str = field(default="", kw_only=True)
+    waiting: FairQueues = field(factory=FairQueues, kw_only=True)
+    by_queue: Counter[str] = field(factory=Counter, init=False)  # outstanding tasks
+    _handlers: dict[str, HandlerFlow] = field(factory=dict, init=False)
+
+    def handler(self, name: str) -> HandlerFlow:
+        flow = self._handlers.get(name)
+        if flow is None:
+            flow = self._handlers[name] = HandlerFlow()
+        return flow
+
+    def length(self, name: str) -> str:
+        """Returns how tasks of the handler are claimed now: as SHORT, LONG or UNKNOWN."""
+        flow = self.handler(name)
+        if flow.length is None:
+            flow.length = LONG if flow.stuck else self._learned.length(name)
+        return flow.length
+
+    def room(self, name: str, rerun: bool, now_ms: int, reserved: int = 0) -> int:
+        """How many tasks of a handler may be claimed now. ``reserved``: slots that long tasks must not take."""
+        if self.name == pulled_lane(name):  # its slots are what programs have or ask for, and may be 0
+            return min(self._settings.claim_max, self.slots) - self.handler(name).outstanding
+        long = total = 0
+        short = 0.0
+        horizon_us = 1_000 * self._settings.horizon_ms
+        for other, flow in self._handlers.items():
+            count = flow.outstanding
+            if not count:
+                continue
+            total += count
+            if (flow.length or self.length(other)) == SHORT:
+                # For tasks of other handlers: the slots that are needed to finish them within the horizon.
+                short += count * (1.0 if other == name else min(1.0, flow.run_us / horizon_us))
+            else:
+                long += count
+        length = self.length(name)
+        if length != SHORT:
+            places = self.slots - slots_for_short(self.slots)
+            if self._ahead and self._would_wait(name):
+                places = min(places, self.slots - self._ahead)
+            free = max(1, places - reserved) - long
+            if (
+                free <= 0
+                and length == UNKNOWN
+                and not self.handler(name).outstanding
+                and self.slots - long > 1
+            ):
+                free = 1  # it may be short: one task tries one of the last slots, but not the very last
+            return min(self._settings.claim_max - total, free)
+        flow = self.handler(name)
+        horizon_ms = self._settings.rerun_horizon_ms if rerun else self._settings.horizon_ms
+        target = int(GROWTH * flow.rate(now_ms) * horizon_ms)
+        by_time = target - flow.outstanding
+        if by_time < target // 4:
+            by_time = 0  # a small claim costs as many disk writes as a large one: wait for more room
+        slots = max(1, self.slots - long)
+        by_slots = slots + max(1, slots // 4) - math.ceil(short)
+        # Other handlers may have claimed much work ahead. A task of this one need not wait for that, because the
+        # workers take turns (node/pools/waiting_work.py).
+        at_least = 0 if flow.outstanding else 1
+        return min(self._settings.claim_max - total, max(by_time, by_slots, at_least))
+
+    def _would_wait(self, name: str) -> bool:
+        """Whether a task that is claimed ahead may wait for long. Under ``concurrency``, it would meanwhile take up
+        a place in which another node could start a task."""
+        running = (flow for other, flow in self._handlers.items() if flow.outstanding or other == name)
+        return any(flow.run_us > AHEAD_US or flow.run_us == RUN_US_UNKNOWN for flow in running)
+
+    def note_stuck(self, handlers: frozenset[str]) -> None:
+        for name, flow in self._handlers.items():
+            flow.stuck, flow.length = name in handlers, None
+
+    def look_at_lengths(self) -> None:
+        """Forgets the cached lengths of the handlers, because they may have changed."""
+        for flow in self._handlers.values():
+            flow.length = None
+
+    def chunk(self, name: str, work_ms: int, tasks_max: int, now_ms: int) -> int:
+        """How many tasks one Work holds: about ``work_ms`` of running.
+
+        Tasks that wait for I/O run side by side. So a Work may also hold as many tasks as the pool finishes in this
+        time, but no more than an eighth of the slots, so that all workers get some.
+        """
+        flow = self.handler(name)
+        alone = int(work_ms * 1000.0 / flow.run_us)
+        if flow.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
+            alone = 1  # measured by another node, or before this one was restarted
+        beside = min(int(work_ms * flow.rate(now_ms)), self.slots // 8)
+        return max(1, min(tasks_max, max(alone, beside)))
+
+    def isolated_chunk(self, info: HandlerInfo) -> int:
+        """How many isolated tasks one Work holds. A process runs them one after the other, so they must be known to
+        be quick. If one is slow after all, the node takes the others back (node/pools/slot.py)."""
+        # A bound of memory holds for a whole Work. Without ``takes``, the worker is in another language, and may
+        # report a task only when the later ones have ended.
+        if info.memory_bytes or not info.takes or self.length(info.name) != SHORT:
+            return 1
+        return max(1, min(ISOLATED_TASKS_MAX, int(ISOLATED_WORK_US / self.handler(info.name).run_us)))
+
+    def kept_for_others(self, reserved: Mapping[str, int], queue: str) -> int:
+        """How many slots are kept free for other queues."""
+        others = (count - self.by_queue[name] for name, count in reserved.items() if name != queue)
+        return sum(count for count in others if count > 0)
+
+    def claimed(self, queue: str, handler: str, count: int) -> None:
+        """This node has claimed this many tasks. ``count`` is negative if they have left the workers."""
+        flow = self.handler(handler)
+        flow.outstanding += count
+        for by_queue in (flow.by_queue, self.by_queue):
+            by_queue[queue] += count
+            if not by_queue[queue]:
+                del by_queue[queue]
+
+    def give(self, handler: str, other: Lane) -> None:
+        """Gives the handler's tasks that are outstanding to another lane."""
+        flow = other._handlers[handler] = self.handler(handler)
+        del self._handlers[handler]
+        self.by_queue -= flow.by_queue
+        other.by_queue += flow.by_queue
+
+
+def slots_for_short(slots: int) -> int:
+    """How many slots of a pool long tasks never take. A pool of one slot has none to spare."""
+    return max(1, slots // 10) if slots > 1 else 0

@@ -1,0 +1,368 @@
+"""The lanes of a node, one for each kind of pool: in which one a task waits, and who gets it (pure).
+
+lane.py says how much may be claimed for a pool.
+
+An I/O handler that turns out to compute moves to the lane COMPUTING, and moves back when it stops computing. All
+its tasks move with it, those that wait and those that run. So their counts stay right.
+
+Tasks that must run *apart*, each in a process of its own, have their own lane, because there are few such
+processes. Otherwise they would take the slots of other tasks while they wait for a process.
+
+Tasks for which the node's own pool has no room go to remote workers, if there are any (fleet.py).
+
+Which of the waiting tasks is next: see fair_queues.py.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping
+
+from oncekeeper.dedup.claims import merged
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.value_rules import ValueRule, parse_rule, rule_in_force
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, LedgerReads, RemoteWorker
+from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
+from oncekeeper.node.coordinator.scheduling.fair_queues import FairQueues, Line, LineCounts
+from oncekeeper.node.coordinator.scheduling.fleet import Fleet, parts_of
+from oncekeeper.node.coordinator.scheduling.lane import HandlerFlow, Lane
+from oncekeeper.node.coordinator.scheduling.learned_classes import IO, LONG, SHORT, UNKNOWN, LearnedClasses
+from oncekeeper.node.coordinator.scheduling.limit_gate import LimitGate
+from oncekeeper.raft.ledger.commands import PutClass
+from oncekeeper.worker.messages import (
+    APART,
+    COMPUTING,
+    COMPUTING_AHEAD,
+    Ended,
+    HandlerInfo,
+    Report,
+)
+
+UNKNOWN_KIND = "?"  # the lane of handlers that no worker knows: their tasks become dead letters
+UNKNOWN_SLOTS = 64
+LEARNED_LOOK_MS = 50
+CANCELLED_LOOK_MS = 1_000
+"""A look for cancelled tasks goes over all waiting tasks, so all cancellations of this time share one look."""
+
+
+def _holds_some(ids: Ids) -> Callable[[TaskSlice], bool]:
+    """Returns a function that tells whether a piece holds some of these ids, which must be merged."""
+    keys, runs = frozenset(ids.keys), ids.runs
+
+    def is_meant(piece: TaskSlice) -> bool:
+        for start, count in piece.ids.runs:
+            # The last run that begins before the piece ends.
+            at = bisect.bisect_left(runs, (start + count,)) - 1
+            if at >= 0 and sum(runs[at]) > start:
+                return True
+        return not keys.isdisjoint(piece.ids.keys)
+
+    return is_meant
+
+
+class Lanes:
+    """All lanes of a node, and which handler belongs to which lane."""
+
+    def __init__(self, settings: CoordinatorSettings, fleet: Fleet) -> None:
+        self._settings = settings
+        self._fleet = fleet
+        self.handlers: Mapping[str, HandlerInfo] = {}
+        self.remote: frozenset[str] = frozenset()
+        """The handlers that this node's own workers lack."""
+        self._ever: dict[str, HandlerInfo] = {}
+        """The present handlers, and those that the application had before it was changed. Some of their tasks may
+        still run."""
+        self._strays: Counter[tuple[str, str]] = Counter()
+        """Claimed tasks of handlers that no worker knows, by handler and queue."""
+        self.learned = LearnedClasses()
+        self._learned_look_ms = 0
+        self._computing: set[str] = set()
+        """The handlers that were moved to the lane COMPUTING."""
+        self.counts = LineCounts()
+        self._numbers = itertools.count()
+        self._lanes = {UNKNOWN_KIND: self._lane(UNKNOWN_KIND, UNKNOWN_SLOTS)}
+        self._cancelled: list[Ids | None] = []
+        self._cancelled_look_ms = 0
+
+    def __iter__(self) -> Iterator[Lane]:
+        return iter(self._lanes.values())
+
+    def _lane(self, name: str, slots: int, ahead: int = 0) -> Lane:
+        waiting = FairQueues(self.counts)
+        return Lane(
+            slots, self._settings, self.learned, ahead, next(self._numbers), name=name, waiting=waiting
+        )
+
+    def size(self, slots: Mapping[str, int]) -> None:
+        for kind, count in slots.items():
+            lane = self._lanes.get(kind)
+            if lane is None:
+                self._lanes[kind] = self._lane(kind, count, COMPUTING_AHEAD if kind == COMPUTING else 0)
+            else:
+                lane.slots = count
+
+    def know(self, handlers: Mapping[str, HandlerInfo]) -> list[TaskSlice]:
+        """Returns the tasks that must be sorted again, because the application was changed while they waited."""
+        waiting = self.take_out(lambda piece: True)
+        for name, info in handlers.items():
+            if info.lane not in self._lanes:  # a handler whose tasks are pulled has a lane of its own
+                # Only the cluster in memory has slots for that kind. It runs such tasks itself, without a program.
+                of_kind = self._lanes.get(info.kind) if info.kind == "pulled" else None
+                self._lanes[info.lane] = self._lane(info.lane, of_kind.slots if of_kind else 0)
+            if (former := self._ever.get(name)) is not None and former.lane != info.lane:
+                self._lane_of(name).give(name, self._lanes[info.lane])
+                self._computing.discard(name)
+        self.handlers = self.learned.handlers = dict(handlers)  # its owner may change it
+        self._ever.update(handlers)
+        for stray in [stray for stray in self._strays if stray[0] in handlers]:
+            (name, queue), count = stray, self._strays.pop(stray)
+            self._lanes[UNKNOWN_KIND].claimed(queue, UNKNOWN_KIND, -count)
+            self._lane_of(name).claimed(queue, name, count)
+        return waiting
+
+    def info(self, piece: TaskSlice) -> HandlerInfo | None:
+        return self.handlers.get(piece.batch.handler)
+
+    def rule_of(self, piece: TaskSlice) -> ValueRule | None:
+        info, carried = self.handlers.get(piece.batch.handler), piece.batch.per
+        text = "" if info is None else info.per
+        if carried:
+            text = rule_in_force(text, carried)
+        return parse_rule(text) if text else None
+
+    def last_info(self, piece: TaskSlice) -> HandlerInfo:
+        """Returns the handler of tasks that a worker has got, even if it was removed from the application since."""
+        return self._ever[piece.batch.handler]
+
+    def of(self, piece: TaskSlice) -> Lane:
+        if piece.is_apart and APART in self._lanes:
+            return self._lanes[APART]
+        return self._lane_of(piece.batch.handler)
+
+    def _lane_of(self, handler: str) -> Lane:
+        info = self._ever.get(handler)
+        if info is None:
+            return self._lanes[UNKNOWN_KIND]
+        return self._lanes[COMPUTING if handler in self._computing else info.lane]
+
+    def computes(self, handler: str) -> bool:
+        """Whether its tasks go to the processes for handlers that compute."""
+        return handler in self._computing
+
+    def flow(self, piece: TaskSlice) -> HandlerFlow:
+        return self.of(piece).handler(self._line(piece))
+
+    def _line(self, piece: TaskSlice) -> str:
+        """All handlers that no worker knows share a line. There may be thousands, and none of them is run."""
+        return piece.batch.handler if piece.batch.handler in self._ever else UNKNOWN_KIND
+
+    def is_slow(self, handler: str) -> bool:
+        """Whether the handler's tasks are known to be long, or wait for programs to pull them."""
+        info = self.handlers.get(handler)
+        return info is not None and (info.kind == "pulled" or self._lane_of(handler).length(handler) == LONG)
+
+    def open_tasks(self, handler: str, paused: Container[str]) -> int:
+        """Returns how many tasks are claimed or may be, in the lane that a pulled handler has to itself."""
+        lane = self._lane_of(handler)
+        return lane.handler(handler).outstanding + lane.waiting.tasks(but=paused)
+
+    def push(self, piece: TaskSlice, now_ms: int, since_ms: int | None = None) -> None:
+        priority = piece.batch.priority
+        if priority is None:
+            info = self.info(piece)
+            priority = info.priority if info is not None else 0
+        self.of(piece).waiting.push(piece, self._line(piece), now_ms, priority, since_ms)
+
+    def claims(
+        self, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
+    ) -> Iterator[TaskSlice]:
+        """Takes out and yields what may be claimed now. The caller must call ``claimed`` for it at once.
+
+        It may add handlers to ``enough``. After a piece of such a handler, its lane yields no more. So the handler
+        keeps its turn and the free slots for the next call."""
+        for lane in self:
+            if lane.waiting:
+                yield from self._claims(lane, paused, gate, now_ms, enough)
+
+    def _claims(
+        self, lane: Lane, paused: frozenset[str], gate: LimitGate, now_ms: int, enough: set[str]
+    ) -> Iterator[TaskSlice]:
+        blocked: set[tuple[str, str]] = set()
+        before: Line | None = None
+        room, seat = 0, None
+        while (line := lane.waiting.next_line(paused, blocked)) is not None:
+            queue, handler = line.queue.name, line.handler
+            if (
+                line is not before or room <= 0 or self._fleet.workers
+            ):  # else ``room`` is what the line has left
+                seat, room = self._room(lane, line, gate, now_ms)
+                if room <= 0:
+                    blocked.add((queue, handler))
+                    continue
+            before = line
+            taken = lane.waiting.take(line, room, lane.handler(handler).run_us, gate.weight(queue))
+            taken.seat = seat
+            room -= taken.count
+            yield taken
+            if handler in enough:
+                return
+
+    def _room(self, lane: Lane, line: Line, gate: LimitGate, now_ms: int) -> tuple[Seat | None, int]:
+        """Returns who runs the next tasks of the line (None: this node's own pool), and how many of them."""
+        queue, handler, first = line.queue.name, line.handler, line.pieces[0]
+        room = 0
+        if lane.name == UNKNOWN_KIND or self.is_own(first):
+            room = lane.room(
+                handler, self._is_rerun(handler), now_ms, lane.kept_for_others(gate.reserved, queue)
+            )
+        if self._fleet.workers and room > 0 and (takes := self.own_takes(first)):
+            count, unfit = self._fleet.unfit(first)
+            room = 0 if takes in unfit else min(room, count)
+        if room > 0:
+            return None, min(room, gate.room(queue, handler, lane.number, line.turn))
+        if not self._fleet.workers or lane.name == UNKNOWN_KIND:
+            return None, 0
+        if (allowed := gate.room(queue, handler, lane.number, line.turn)) <= 0:
+            return None, 0
+        found = self._fleet.seat(first, lane.name, self._parts(lane, handler), gate.reserved)
+        if found is None:
+            self._fleet.lacks_room(lane.name, queue)
+            return None, 0
+        return found[0], min(found[1], allowed)
+
+    def takes_now(self, pieces: list[TaskSlice], gate: LimitGate, now_ms: int) -> bool:
+        """Whether this node's own pool has room for all these tasks of one handler, and no task waits for it."""
+        first, handler = pieces[0], pieces[0].batch.handler
+        lane = self._lane_of(handler)
+        if lane.waiting.tasks() or self._fleet.workers or gate.reserved or not self.is_own(first):
+            return False
+        return sum([piece.count for piece in pieces]) <= lane.room(handler, self._is_rerun(handler), now_ms)
+
+    def _parts(self, lane: Lane, handler: str) -> int:
+        return parts_of(lane.handler(handler).run_us, lane.length(handler) == SHORT and lane.name != APART)
+
+    def seat_at(self, worker: RemoteWorker, piece: TaskSlice) -> Seat:
+        lane = self.of(piece)
+        return Seat(worker.lease, worker.name, lane.name, self._parts(lane, piece.batch.handler))
+
+    def is_own(self, piece: TaskSlice) -> bool:
+        """Whether this node's own workers may get the tasks."""
+        if piece.batch.handler in self.remote:
+            return False
+        served, queue = self._settings.served, piece.batch.queue
+        return not served or queue in served or not self._fleet.serves(queue)
+
+    def own_takes(self, piece: TaskSlice) -> str:
+        """Returns the types of the piece's handler in this node's own workers; "" if these must not get it."""
+        info = self.info(piece)
+        return info.takes if info is not None and self.is_own(piece) else ""
+
+    def _is_rerun(self, handler: str) -> bool:
+        info = self.handlers.get(handler)
+        return info is not None and info.on_doubt == "rerun"
+
+    def claimed(self, piece: TaskSlice) -> None:
+        self._count(piece, piece.count)
+
+    def _count(self, piece: TaskSlice, count: int) -> None:
+        line, queue = self._line(piece), piece.batch.queue
+        if piece.seat is not None:
+            self._fleet.count(piece.seat, queue, count)
+            return
+        self.of(piece).claimed(queue, line, count)
+        if line == UNKNOWN_KIND:
+            stray = piece.batch.handler, queue
+            self._strays[stray] += count
+            if not self._strays[stray]:
+                del self._strays[stray]
+
+    def ended(self, piece: TaskSlice, report: Report, now_ms: int) -> None:
+        """Tasks of the piece have left the workers."""
+        flow, handler = self.flow(piece), piece.batch.handler
+        flow.finished(sum(part.count for part in report.parts), now_ms)
+        ran = sum(part.count for part in report.parts if part.ended is not Ended.NOT_STARTED)
+        if ran and report.busy_us:
+            flow.measured(ran, report.busy_us)
+            self.learned.ran(handler, ran, report.busy_us)
+            if flow.length == UNKNOWN:
+                flow.length = None
+        if report.sampled:
+            self.learned.computed(handler, report.sampled, report.computed_us)
+        if report.memory_bytes >= 0:
+            self.learned.grew(handler, report.memory_bytes)
+
+    def left(self, piece: TaskSlice) -> None:
+        """The workers are done with the piece, or will not get it."""
+        self._count(piece, -piece.count)
+
+    def learn(self, ledger: LedgerReads, now_ms: int) -> list[PutClass]:
+        """Reads at intervals how each handler is classed, and returns what the ledger should change."""
+        if now_ms < self._learned_look_ms:
+            return []
+        self._learned_look_ms = now_ms + LEARNED_LOOK_MS
+        self.learned.known = ledger.classes
+        for lane in self:
+            lane.look_at_lengths()
+        if COMPUTING in self._lanes:
+            computing = {name for name in self.learned.known if self.learned.computes(name)}
+            for handler in sorted(computing ^ self._computing):
+                self._move(handler, now_ms)
+        return self.learned.corrections(now_ms)
+
+    def _move(self, handler: str, now_ms: int) -> None:
+        """Moves a handler to the lane COMPUTING, or back. Its tasks that run are counted in the new lane, too, but
+        finish in their present process."""
+        lanes = self._lanes[IO], self._lanes[COMPUTING]
+        old, new = reversed(lanes) if handler in self._computing else lanes
+        waiting = old.waiting.take_out(lambda piece: piece.batch.handler == handler)
+        old.give(handler, new)
+        self._computing ^= {handler}
+        for piece in waiting:
+            self.push(piece, now_ms)
+
+    def stuck(self, handlers: frozenset[str]) -> None:
+        """Exactly these handlers have tasks now that do not end."""
+        for lane in self:
+            lane.note_stuck(handlers)
+
+    def cancelled(self, ids: Ids | None) -> None:
+        """The ledger has cancelled these tasks; None: perhaps any."""
+        self._cancelled.append(ids)
+
+    def next_look_ms(self) -> int | None:
+        return self._cancelled_look_ms if self._cancelled else None
+
+    def drop_cancelled(self, now_ms: int) -> list[TaskSlice]:
+        """Takes out and returns the pieces with cancelled tasks.
+
+        The ledger forgets that a task was cancelled after some weeks, and a queue may be paused for longer. So a
+        cancelled task must not wait here for its claim.
+        """
+        if not self._cancelled or now_ms < self._cancelled_look_ms:
+            return []
+        named = [ids for ids in self._cancelled if ids is not None]
+        ids = merged(named) if len(named) == len(self._cancelled) else None
+        self._cancelled.clear()
+        self._cancelled_look_ms = now_ms + CANCELLED_LOOK_MS
+        return self.take_out(_holds_some(ids) if ids is not None else lambda piece: True)
+
+    def take_out(self, is_meant: Callable[[TaskSlice], bool]) -> list[TaskSlice]:
+        """Takes out and returns all waiting pieces for which ``is_meant`` is true."""
+        return [piece for lane in self for piece in lane.waiting.take_out(is_meant)]
+
+    def by_queue(self) -> dict[str, tuple[int, int]]:
+        """Returns for each queue how many of its tasks wait here, and how many run."""
+        waiting, running = Counter[str](), Counter(self._fleet.by_queue)
+        for lane in self:
+            running.update(lane.by_queue)
+            for piece in lane.waiting.pieces():
+                waiting[piece.batch.queue] += piece.count
+        return {name: (waiting[name], running[name]) for name in sorted(waiting | running)}
+
+    def ready_tasks(self, but: frozenset[str]) -> int:
+        return sum([lane.waiting.tasks(but) for lane in self]) if self.counts else 0
+
+    def waiting(self) -> list[TaskSlice]:
+        return [piece for lane in self for piece in lane.waiting.pieces()]

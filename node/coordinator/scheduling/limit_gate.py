@@ -1,0 +1,225 @@
+"""How much the cluster's limits let this node claim now (pure).
+
+The ledger enforces the limits (raft/ledger/limits.py). This node reads its own replica first, so that it rarely
+asks in vain. If nothing is free, it asks once for one task, to get a place in the ledger's line, and then waits for
+its turn. Each lane asks for itself, so that none of them can starve another.
+
+The application's code may declare limits. They are proposed when the node has a session. Until the ledger has
+answered, the node claims no task that they concern.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.raft.ledger.commands import PutLimit
+from oncekeeper.raft.ledger.limits import (
+    NO_LIMIT,
+    START_WITHIN_MS_MAX,
+    Limit,
+    usual_start_within_ms,
+)
+from oncekeeper.raft.ledger.waiting_line import PLACE_MS, Scopes, Turn, Waiter
+from oncekeeper.worker.messages import HandlerInfo
+
+LIMITED_SINCE = 2
+"""The version of the ledger that brought limits."""
+LOOK_MS_MIN, LOOK_MS_MAX = 20, 500
+ANSWERS = 4
+"""A claimed task gets this multiple of the ledger's answer time to start, because a busy machine also starts tasks
+slowly."""
+FADING = 0.9
+"""The remembered longest answer time shrinks by this factor with each new answer."""
+CLOCKS_DIFFER_MS = 1_000
+
+
+def declared_limits(handlers: Mapping[str, HandlerInfo]) -> dict[str, Limit]:
+    """Returns the limits that the application declares, by scope."""
+    found: dict[str, Limit] = {}
+    for name, info in handlers.items():
+        if info.starts or info.concurrency:
+            found[f"handler:{name}"] = Limit(info.starts, info.window_ms, info.concurrency, owner="code")
+        for each in info.queues:
+            found[f"queue:{each.name}"] = Limit(
+                each.starts,
+                each.window_ms,
+                each.concurrency,
+                each.weight,
+                each.reserved,
+                owner="code",
+                by=info.app,
+            )
+    return found
+
+
+def too_many_reserved(reserved: int, slots: Mapping[str, int]) -> str:
+    """Returns an error text if all queues together reserve too many slots; "" if the slots fit."""
+    most = max(0, slots.get("io", 0) - 1)
+    if reserved <= most:
+        return ""
+    return f"all queues together reserve {reserved} slots, and the pool of a node can spare {most}"
+
+
+class LimitGate:
+    def __init__(self, ledger: LedgerReads) -> None:
+        self._ledger = ledger
+        self._asked: dict[tuple[int, Scopes], int] = {}  # by lane: tasks in claims without an answer
+        self._wall_ahead_ms = 0
+        self._undeclared: dict[str, PutLimit] = {}
+        self._declaring: dict[str, PutLimit] = {}  # in a proposal that the ledger has not answered
+        self._session = self._now_ms = 0
+        self._revision = -1
+        self._answer_ms = 0.0  # how long the ledger's slowest recent answers took
+        self._weights: dict[str, int] = {}
+        self.reserved: dict[str, int] = {}
+        """For each queue that has some: how many slots long tasks of other queues do not take."""
+        self.look_ms: int | None = None
+        """When to look again, because something may be free then."""
+
+    # --- what the code declares -------------------------------------------------------------------------------
+
+    def declare(self, handlers: Mapping[str, HandlerInfo]) -> None:
+        """Notes the application's limits. Limits that only its earlier code declared are removed."""
+        declared = declared_limits(handlers)
+        apps = {info.app for info in handlers.values()}
+
+        def is_ours(scope: str, limit: Limit) -> bool:
+            """Other nodes may run another application, or a newer one. Their limits must stay."""
+            kind, _, name = scope.partition(":")
+            return limit.owner == "code" and (name in handlers if kind == "handler" else limit.by in apps)
+
+        known = self._ledger.limits.by_scope
+        gone = [scope for scope, limit in known.items() if is_ours(scope, limit) and scope not in declared]
+        self._undeclared = {scope: PutLimit(scope, limit) for scope, limit in declared.items()}
+        self._undeclared |= {scope: PutLimit(scope, None, "code") for scope in gone}
+
+    @property
+    def has_business(self) -> bool:
+        """Whether it has limits to declare, or has asked for a look."""
+        return bool(self._undeclared) or self.look_ms is not None
+
+    def declarations(self) -> list[PutLimit]:
+        """Returns what to propose now."""
+        if not self._undeclared or self._declaring or self._ledger.version < LIMITED_SINCE:
+            return []
+        self._declaring = self._undeclared
+        return list(self._undeclared.values())
+
+    def declared(self) -> None:
+        """The ledger has answered the declarations."""
+        if self._undeclared is self._declaring:  # else the application was changed meanwhile
+            self._undeclared = {}
+        self._declaring = {}
+
+    def is_limited(self, queue: str, handler: str) -> bool:
+        if not self._ledger.limits.by_scope and not self._undeclared:
+            return False
+        return self._counts(f"queue:{queue}") or self.limits_handler(handler)
+
+    def limits_handler(self, handler: str) -> bool:
+        return self._counts(f"handler:{handler}")
+
+    def _counts(self, scope: str) -> bool:
+        """Whether the scope has a limit, or will have one when the ledger has answered the declarations."""
+        declared = self._undeclared.get(scope)
+        limit = self._ledger.limits.by_scope.get(scope) or (declared.limit if declared else None)
+        return limit is not None and limit.counts
+
+    # --- turns ------------------------------------------------------------------------------------------------
+
+    def set_clocks(self, now_ms: int, wall_ms: int) -> None:
+        """Notes how the wall clock relates to the monotonic one. Small changes are ignored, because they would mix
+        up tasks that were submitted a millisecond apart."""
+        if abs(wall_ms - now_ms - self._wall_ahead_ms) > CLOCKS_DIFFER_MS:
+            self._wall_ahead_ms = wall_ms - now_ms
+
+    def since_ms(self, piece: TaskSlice, wall_ms: int) -> int | None:
+        """Returns since when the tasks could run, by the monotonic clock; None if no limit holds for them."""
+        batch = piece.batch
+        if not self.is_limited(batch.queue, batch.handler):
+            return None
+        since_ms = piece.ready_ms or max(batch.submitted_ms, batch.due_ms) or wall_ms
+        # A client whose clock is far ahead must not put its tasks behind all that come later.
+        return min(since_ms, wall_ms + CLOCKS_DIFFER_MS) - self._wall_ahead_ms
+
+    def own_ms(self, wall_ms: int) -> int:
+        """Returns a time of the wall clock by the monotonic one."""
+        return wall_ms - self._wall_ahead_ms
+
+    def shared_turn(self, turn: Turn) -> Turn:
+        """Returns a turn of this node by the wall clock, which all nodes can compare."""
+        return turn[0] + self._wall_ahead_ms, turn[1]
+
+    # --- claims -----------------------------------------------------------------------------------------------
+
+    def begin(self, session: int, now_ms: int) -> None:
+        """Begins a look at what this session may claim."""
+        self._session, self._now_ms = session, now_ms
+        self.look_ms = None
+        limits = self._ledger.limits
+        if limits.revision != self._revision:
+            self._revision = limits.revision
+            queues = {
+                scope.removeprefix("queue:"): limit
+                for scope, limit in limits.by_scope.items()
+                if scope.startswith("queue:")
+            }
+            self._weights = {name: limit.weight for name, limit in queues.items()}
+            self.reserved = {name: limit.reserved for name, limit in queues.items() if limit.reserved}
+
+    def weight(self, queue: str) -> int:
+        return self._weights.get(queue, 1)
+
+    def scopes(self, queue: str, handler: str) -> Scopes:
+        return self._ledger.limits.of(queue, handler)
+
+    def room(self, queue: str, handler: str, lane: int, turn: Turn) -> int:
+        """How many tasks of the handler and queue may be claimed now. ``turn``: that of the first one."""
+        if self._undeclared and not self._undeclared.keys().isdisjoint(
+            (f"queue:{queue}", f"handler:{handler}")
+        ):
+            return 0
+        limits = self._ledger.limits
+        scopes = limits.of(queue, handler)
+        if not scopes:
+            return NO_LIMIT
+        asked = sum(count for (_, others), count in self._asked.items() if not set(scopes).isdisjoint(others))
+        waiter, turn, ledger = Waiter(self._session, lane, scopes), self.shared_turn(turn), self._ledger
+        room, wait_ms = limits.room(waiter, turn, ledger.now_ms, ledger.version)
+        if room > asked:
+            return room - asked
+        has_place = limits.place_until_ms(waiter, turn, ledger.version) >= ledger.now_ms + PLACE_MS // 2
+        if not has_place and (lane, scopes) not in self._asked:
+            return 1
+        look_ms = self._now_ms + min(max(wait_ms, LOOK_MS_MIN), LOOK_MS_MAX)
+        self.look_ms = look_ms if self.look_ms is None else min(self.look_ms, look_ms)
+        return 0
+
+    def start_within_ms(self, scopes: Scopes, value_window_ms: int = 0) -> int:
+        """Returns how long after they were claimed tasks must have started; 0: at any time.
+
+        A longer time lowers the rate that tasks can reach, so it is as short as the ledger's answers allow.
+        """
+        limits = (self._ledger.limits.by_scope.get(scope) for scope in scopes)
+        windows = [limit.window_ms for limit in limits if limit is not None and limit.starts]
+        if value_window_ms:
+            windows.append(value_window_ms)
+        if not windows:
+            return 0
+        return min(
+            max(usual_start_within_ms(min(windows)), int(ANSWERS * self._answer_ms)), START_WITHIN_MS_MAX
+        )
+
+    def claimed(self, lane: int, scopes: Scopes, count: int) -> None:
+        if scopes:
+            self._asked[lane, scopes] = self._asked.get((lane, scopes), 0) + count
+
+    def answered(self, lane: int, scopes: Scopes, count: int, after_ms: int) -> None:
+        """The ledger has answered a claim of ``count`` tasks ``after_ms`` after it was proposed."""
+        self._answer_ms = max(float(after_ms), FADING * self._answer_ms)
+        if scopes:
+            self._asked[lane, scopes] -= count
+            if not self._asked[lane, scopes]:
+                del self._asked[lane, scopes]

@@ -1,0 +1,589 @@
+"""Hands delayed tasks on to the log's store when they are read, and takes them back when they are due (pure).
+
+    read, not due --Defer--> store -- due_queue.py --> a piece with a row --claimed, run, settled--> dropped
+                                                  |  retry: MoveDelayed, back to the store
+
+A former owner of the partition may have handed a task on already, and somebody may have rescheduled it since. So
+the message alone decides whether a task goes to the store (``is_kept``), and every owner hands such a task on,
+however soon it is due. The store keeps a row that it has already, and the row alone says when the task is due.
+Otherwise a rescheduled task would run by the time in its message.
+
+A task that is due soon after it was submitted waits in memory, unless it has an order. When its time has come, it
+is looked up in the store (``look_up``): it has a row there only if somebody rescheduled it, and then the row says
+when it is due. A piece that could not run yet is looked up or fetched again before it runs (``again``), for the
+same reason.
+
+Tasks of a paused queue are handed on, too, until the queue is resumed (``until_resumed``). In memory they would
+take the room of other tasks, and the position of their partition could not move for as long as the pause lasts.
+The same holds for tasks that wait long for a limit or a worker (``until_needed``, node/coordinator/backlog.py).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import msgspec
+from attrs import define, field
+
+from oncekeeper.log.delay_port import (
+    ENQUEUE,
+    RUN,
+    WHEN_RESUMED_MS,
+    Deferral,
+    Delayed,
+    DelayStore,
+    LogPosition,
+    fetch_page,
+    has_no_time,
+    has_order,
+    waits_for_queue,
+    waits_for_tasks,
+    waits_for_value,
+    when_executed,
+    when_resumed,
+)
+from oncekeeper.log.port import Fetched, Undecodable
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.flow_walk import Before
+from oncekeeper.node.coordinator.base.left_tasks import LeftRows
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import (
+    Left,
+    LineName,
+    SliceState,
+    TaskSlice,
+    is_delayed,
+    line_name,
+    share_out,
+)
+from oncekeeper.node.coordinator.waiting.dependents import Dependents
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, EnqueueDue, FetchDue, part_of
+from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks, is_look
+from oncekeeper.node.coordinator.waiting.value_store import load_lines
+from oncekeeper.raft.ledger.commands import Outcome
+
+HAND_ON_MS = 2_000
+"""A task that is due within this time after it was submitted waits in memory: the store would cost two writes."""
+RETRY_HAND_ON_MS = 60_000
+"""Retries with a longer delay than this go to the store.
+
+The ledger decides by its own time whether a retry may run. The store knows only wall time, so if the wall clock
+was an hour fast when the retry was written, the retry runs an hour late. A retry with a shorter delay waits in
+memory, by the machine's monotonic clock. The position cannot pass it meanwhile.
+"""
+DEFERRING_MAX = 32_768
+"""How many tasks may be on their way to the store. Above this, reading pauses."""
+DEFERRING_SLICES_MAX = 4_096
+DEFER_ROWS_MAX = 512
+"""Rows of one write to the store. They are made on the event loop, and a long turn of the loop would delay Raft."""
+RELOAD_MS = 15_000
+"""How often the rows are loaded anew, in case we were not told that somebody rescheduled tasks."""
+RELOAD_ROWS = 4_000
+"""Reloading pauses when this many rows were dropped: a node may have hundreds of partitions."""
+LOOK_UP_MAX = 256  # pieces of one LookUp: a few milliseconds of the loop
+_MOVE_STEP_MS = 100  # due times of retries are rounded up to this, so that many share one write
+_LATEST_MS = WHEN_RESUMED_MS - _MOVE_STEP_MS
+"""Other producers may name any year. In the store, later times mean that a task waits for something else."""
+_Kept = tuple[TaskSlice, int]
+
+
+def is_kept(batch: TaskBatch) -> bool:
+    """Whether the tasks of this message always go to the store, whichever node reads them, and however late."""
+    return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
+
+
+def due_by_message(piece: TaskSlice) -> int:
+    """Returns the due time in the message, or 0 if the message does not decide when the piece may run.
+
+    For a piece from the store, only its row says when it is due. An enqueued task has waited already. The
+    messages of both may still name a due time from before a reschedule.
+    """
+    return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
+
+
+def is_far(delay_ms: int) -> bool:
+    """Whether the delay is long enough to hand the task on to the store."""
+    return delay_ms > HAND_ON_MS
+
+
+def is_far_retry(delay_ms: int) -> bool:
+    return delay_ms > RETRY_HAND_ON_MS
+
+
+@dataclass(frozen=True, slots=True)
+class DueEntry:
+    """A row that is due, and the log entry that belongs to it."""
+
+    row: Delayed
+    epoch: int
+    item: Fetched | Undecodable
+
+
+@define(eq=False, slots=False)
+class Delays:
+    _partitions: Partitions
+    _numbers: Iterator[int]
+    _due_queue: DueQueue
+    _dependents: Dependents
+    _ledger: m.LedgerReads
+
+    tasks = 0
+    """How many tasks are on their way to the store, or being looked up there."""
+    left: LeftRows = field(factory=LeftRows, init=False)
+    lines_written: Left[_Kept] = field(factory=Left, init=False)
+    """Pieces from ``until_admitted`` that the store has now."""
+    _wanted: set[Delayed] = field(factory=set, init=False)
+    """Rows that were left, and are being fetched again."""
+    _resumed: ResumedTasks = field(factory=ResumedTasks, init=False)
+    _paused: frozenset[str] = frozenset()
+    _to_defer: list[_Kept] = field(factory=list, init=False)
+    _to_move: list[_Kept] = field(factory=list, init=False)
+    _deferring: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    _moving: dict[int, list[_Kept]] = field(factory=dict, init=False)
+    _unconfirmed: dict[TaskSlice, None] = field(factory=dict, init=False)
+    _to_look: deque[TaskSlice] = field(factory=deque, init=False)
+    _looking: dict[int, list[TaskSlice]] = field(factory=dict, init=False)
+    _fetching = 0
+    _reload_ms = 0
+    _to_reload: list[int] = field(factory=list, init=False)
+    _is_open = False
+
+    # --- partitions -------------------------------------------------------------------------------------------
+
+    def assign(self) -> None:
+        """Forgets the tasks of partitions that are not ours any more.
+
+        The next owner reads from the log what was not handed on, and loads the rest from the store.
+        """
+        epochs = self._partitions.epochs()
+        self._due_queue.assign(epochs)
+        self._resumed.assign(epochs)
+        self.left.assign(epochs)
+        self._wanted.clear()
+        kept = [kept for kept in self._to_defer if self._partitions.is_ours(kept[0])]
+        self.tasks -= sum(piece.count for piece, _ in self._to_defer) - sum(piece.count for piece, _ in kept)
+        self._to_defer = kept
+        self._to_move = [kept for kept in self._to_move if self._partitions.is_ours(kept[0])]
+        looked = deque(piece for piece in self._to_look if self._partitions.is_ours(piece))
+        self.tasks -= sum(piece.count for piece in self._to_look) - sum(piece.count for piece in looked)
+        self._to_look = looked
+
+    def pause(self, queues: frozenset[str]) -> None:
+        """Exactly these queues are paused now. The tasks of queues that were resumed are fetched from the store."""
+        self._paused = queues
+        self._due_queue.assign(self._partitions.epochs())
+        self.left.assign(self._partitions.epochs())
+        self._wanted.clear()
+        self._resumed.pause(queues, self._partitions.epochs())
+
+    def changed(self, partitions: Iterable[int]) -> None:
+        for number in partitions:
+            self._due_queue.reload(number)
+
+    # --- to the store -----------------------------------------------------------------------------------------
+
+    def hand_on(self, piece: TaskSlice, due_ms: int) -> None:
+        """Lets the piece wait in the store until ``due_ms``. If its partition has a new owner, that node stores
+        it."""
+        piece.enter(SliceState.STORING)
+        if not self._partitions.is_ours(piece):
+            return
+        due_ms = min(due_ms, _LATEST_MS)
+        if piece.row is None:
+            self._defer(piece, due_ms)
+        else:
+            self._move(piece, -(-due_ms // _MOVE_STEP_MS) * _MOVE_STEP_MS)
+
+    def _move(self, piece: TaskSlice, due_ms: int) -> None:
+        self._to_move += [(part, due_ms) for part in piece.unjoined()]
+
+    def _defer(self, piece: TaskSlice, due_ms: int) -> None:
+        self._to_defer += [(part, due_ms) for part in piece.unjoined()]
+        self.tasks += piece.count
+
+    def until_resumed(self, piece: TaskSlice, may_have_run: bool) -> None:
+        """Lets the piece wait in the store until its queue is resumed.
+
+        The row also records ``may_have_run`` (see ``Intake.may_have_run``), because after a long pause
+        the age of the task does not tell it any more.
+        """
+        self._without_time(piece, when_resumed(piece.batch.queue) + may_have_run)
+
+    def until_needed(self, piece: TaskSlice, may_have_run: bool) -> None:
+        """Lets a piece that may run wait in the store until its line has room.
+
+        A new row says that its tasks wait for their queue, which is not paused. So every owner of the partition
+        finds them due.
+        """
+        if piece.row is None:
+            self.until_resumed(piece, may_have_run)
+            return
+        piece.enter(SliceState.STORING)
+        if self._partitions.is_ours(piece):
+            for row in _rows_of(piece):
+                self.left.leave(line_name(piece.batch), row)
+
+    def fetch_left(self, wanted: Callable[[LineName, int], int]) -> None:
+        """Fetches rows that were left in the store, if their lines have room again. Waits until the rows of the
+        last call have arrived, because ``wanted`` does not count them."""
+        if self.left.tasks and not self._wanted:
+            for row in self.left.take(wanted):
+                self._wanted.add(row)
+                self._due_queue.again(row, row.offset, row.count)
+
+    def until_executed(self, piece: TaskSlice, before: Before, may_have_run: bool) -> None:
+        """Lets the piece wait in the store until a task before it has ended."""
+        self._without_time(piece, when_executed(before.key, may_have_run))
+
+    def until_admitted(self, piece: TaskSlice, due_ms: int) -> bool:
+        """Lets the piece wait in the store for its value. Returns whether that needs a write."""
+        self._without_time(piece, due_ms)
+        return piece.row is None or piece.row.due_ms != due_ms
+
+    def _without_time(self, piece: TaskSlice, due_ms: int) -> None:
+        piece.enter(SliceState.STORING)
+        if not self._partitions.is_ours(piece):
+            return
+        if piece.row is None:
+            self._defer(piece, due_ms)
+        elif piece.row.due_ms == due_ms:
+            # The queue was resumed and is paused again, for example: the row in the store is still right.
+            for offset, count in piece.places():
+                self._due_queue.left(piece.row, offset, count)
+            self._note_dependents([(piece, due_ms)])
+        else:
+            self._move(piece, due_ms)
+
+    def _written(self, written: list[_Kept]) -> None:
+        """Makes written tasks due at once if their queue is not paused. The search for such rows (resumed.py) may
+        have run before the write, and missed them."""
+        self._note_dependents(written)
+        self.lines_written += [
+            kept for kept in written if waits_for_value(kept[1]) and self._partitions.is_ours(kept[0])
+        ]
+        self._due_queue.resumed(
+            Delayed(due_ms, piece.partition, piece.offset, piece.count)
+            for piece, due_ms in written
+            if waits_for_queue(due_ms)
+            and piece.batch.queue not in self._paused
+            and self._partitions.is_ours(piece)
+        )
+
+    def _note_dependents(self, written: list[_Kept]) -> None:
+        for piece, due_ms in written:
+            if waits_for_tasks(due_ms) and self._partitions.is_ours(piece):
+                self._dependents.stored(Delayed(due_ms, piece.partition, piece.offset, piece.count), piece)
+
+    def deferred(self, ticket: int) -> list[TaskSlice]:
+        """The store has written the tasks. Returns the pieces that ``confirmed`` must get after a Confirm.
+
+        A task may have ended before its row was written. Nobody else would delete that row before it is due, which
+        may be in a year.
+        """
+        unsure: list[TaskSlice] = []
+        written = self._deferring.pop(ticket)
+        for piece, due_ms in written:
+            if not self._partitions.is_ours(piece):
+                self.tasks -= piece.count
+                continue
+            self._due_queue.stored(
+                (Delayed(due_ms, piece.partition, piece.offset, piece.count, _way(piece.batch)),)
+            )
+            self._unconfirmed[piece] = None
+            if has_no_time(due_ms):
+                self.confirmed(piece)
+            else:
+                unsure.append(piece)
+        self._written(written)
+        return unsure
+
+    def confirmed(self, piece: TaskSlice) -> bool:
+        """Lets the position pass a piece that was stored, and deletes the rows of its tasks that have ended.
+        Returns False for any other piece."""
+        if piece not in self._unconfirmed:
+            return False
+        del self._unconfirmed[piece]
+        self.tasks -= piece.count
+        self._partitions.settled(piece)
+        for part, span in share_out((piece,), self._ledger.classify(piece.ids)):
+            if span.outcome in (Outcome.EXECUTED, Outcome.CANCELLED, Outcome.MERGED):
+                self.ended(part)
+        return True
+
+    def ended(self, piece: TaskSlice) -> None:
+        """Deletes the rows at the places of tasks that have ended."""
+        self._due_queue.forget(LogPosition(piece.partition, piece.offset, piece.count))
+
+    def moved(self, ticket: int) -> None:
+        written = self._moving.pop(ticket)
+        for piece, due_ms in written:
+            if piece.row is not None and self._partitions.is_ours(piece):
+                self._due_queue.moved(piece.row, piece.offset, piece.count, due_ms)
+        self._written(written)
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether reading may go on. Slices count, too, because each status and each garbage collection walks
+        through all of them in one turn of the event loop."""
+        return self.tasks < DEFERRING_MAX and len(self._to_defer) < DEFERRING_SLICES_MAX
+
+    def _writes(self) -> Iterator[m.Effect]:
+        """Writes all that has gathered. Only one write of each kind runs at a time,
+        because few large writes are fast."""
+        if self._to_defer and not self._deferring:
+            ticket = next(self._numbers)
+            self._deferring[ticket] = self._to_defer[:DEFER_ROWS_MAX]
+            self._to_defer = self._to_defer[DEFER_ROWS_MAX:]
+            yield m.Defer(ticket, tuple(_deferral(*kept) for kept in self._deferring[ticket]))
+        if self._to_move and not self._moving:
+            ticket = next(self._numbers)
+            self._moving[ticket], self._to_move = self._to_move, []
+            groups: dict[tuple[int, int], list[LogPosition]] = {}
+            for piece, due_ms in self._moving[ticket]:
+                assert piece.row is not None
+                place = LogPosition(piece.partition, piece.offset, piece.count)
+                groups.setdefault((due_ms, piece.row.due_ms), []).append(place)
+            moves = tuple((tuple(places), due_ms, was_ms) for (due_ms, was_ms), places in groups.items())
+            yield m.MoveDelayed(ticket, moves)
+
+    # --- from the store ---------------------------------------------------------------------------------------
+
+    def look(self, now_ms: int, wall_ms: int, is_open: bool, room: int) -> Iterator[m.Effect]:
+        """Yields the writes to the store. If ``is_open``, also yields fetches of due tasks, about ``room`` at
+        most."""
+        if self._to_defer or self._to_move:
+            yield from self._writes()
+        self._is_open = is_open
+        if not is_open:
+            return
+        if now_ms - self._reload_ms > RELOAD_MS:
+            self._reload_ms = now_ms
+            self._wanted.clear()  # they are not fetched if the clock was set back
+            self._to_reload = list(self._partitions.epochs())
+            self._resumed.look_through(self._partitions.epochs())
+        given_up = 0
+        while self._to_reload and given_up < RELOAD_ROWS:
+            given_up += self._due_queue.reload(self._to_reload.pop())
+        if self._to_look and not self._looking:
+            yield self._look_up()
+        if self._dependents.due:
+            self._due_queue.resumed(self._dependents.due.take())
+        # One fetch at a time, so that the event loop can do other work between two of them.
+        for effect in self._due_queue.look(wall_ms, 0 if self._fetching else room):
+            if isinstance(effect, FetchDue):
+                self._fetching += sum(row.count for row in effect.rows)
+            if isinstance(effect, EnqueueDue):
+                yield from self._by_queue(effect)
+            else:
+                yield effect
+        if not self._due_queue.has_due:
+            yield from self._resumed.loads()
+
+    def _by_queue(self, effect: EnqueueDue) -> Iterator[EnqueueDue]:
+        """Makes one EnqueueDue for each queue that has partitions of its own.
+
+        Otherwise a queue that cannot be written would hold up the others.
+        """
+        parts: dict[str, list[Delayed]] = {}
+        for row in effect.rows:
+            parts.setdefault(self._partitions.queues.get(row.partition, ""), []).append(row)
+        return (EnqueueDue(tuple(rows)) for rows in parts.values())
+
+    def loaded(self, event: m.DueLoaded) -> None:
+        if is_look(event.load):
+            self._due_queue.resumed(self._dependents.unknown(self._resumed.loaded(event.load, event.rows)))
+        else:
+            self._due_queue.loaded(event.load, event.rows)
+
+    def found_shelves(self) -> Sequence[tuple[int, int]]:
+        return self._resumed.shelves.take()
+
+    def hurry(self, row: Delayed) -> None:
+        self._due_queue.hurry(row)
+
+    def is_in_hand(self, partition: int, offset: int) -> bool:
+        """Whether this node has the task at this place in its memory, from the log or from the store."""
+        return self._partitions.is_in_hand(partition, offset) or self._due_queue.is_busy(partition, offset)
+
+    def not_in_hand(self, rows: Iterable[Delayed]) -> Iterator[Delayed]:
+        return (part for row in rows for part in self._due_queue.not_busy(row))
+
+    def take_in_hand(
+        self, found: Iterable[tuple[Delayed, Fetched | Undecodable]], epoch: int
+    ) -> list[DueEntry]:
+        """Returns those of the fetched tasks that this node does not have in memory yet."""
+        entries = []
+        for row, item in found:
+            for part in self._due_queue.not_busy(row):
+                self._due_queue.take(part)
+                entries.append(DueEntry(part, epoch, item if part is row else _part_of_item(item, part)))
+        return entries
+
+    def fetched(self, event: m.DueFetched) -> list[DueEntry]:
+        self._fetching -= sum(row.count for row in (*event.fetch.rows, *event.rest))
+        self._due_queue.put_off(event.rest)
+        if self._wanted:
+            self._wanted.difference_update(event.fetch.rows)
+        return [DueEntry(*each) for each in self._due_queue.fetched(event.fetch, event.found)]
+
+    def enqueued(self, event: m.DueEnqueued) -> list[DueEntry]:
+        """Returns the entries that could not be decoded, and so not be appended: they become dead letters."""
+        self._partitions.more(event.partitions)
+        return [DueEntry(*each) for each in self._due_queue.fetched(FetchDue(event.enqueue.rows), event.left)]
+
+    def again(self, piece: TaskSlice) -> None:
+        """Asks the store again about a piece that has waited in memory:
+        somebody may have rescheduled it meanwhile."""
+        if piece.row is None:
+            self.look_up(piece)
+        elif self._partitions.is_ours(piece):
+            for row in _rows_of(piece):
+                self._due_queue.again(row, row.offset, row.count)
+
+    # --- what waited in memory ----------------------------------------------------------------------------------
+
+    def look_up(self, piece: TaskSlice) -> None:
+        """Asks the store whether a task that is due by its message was rescheduled."""
+        piece.enter(SliceState.STORING)
+        if self._partitions.is_ours(piece):
+            self._to_look.append(piece)
+            self.tasks += piece.count
+
+    def _look_up(self) -> m.LookUp:
+        ticket = next(self._numbers)
+        pieces = [self._to_look.popleft() for _ in range(min(LOOK_UP_MAX, len(self._to_look)))]
+        self._looking[ticket] = pieces
+        read = (Fetched(piece.partition, piece.offset, piece.own_batch) for piece in pieces)
+        return m.LookUp(ticket, tuple(read))
+
+    def looked_up(self, event: m.LookedUp) -> list[TaskSlice]:
+        """Returns the pieces that are not in the store, and so may run.
+
+        The others wait in the store, durably, so the position may pass them.
+        """
+        rows: dict[int, list[Delayed]] = {}
+        for row in event.rows:
+            rows.setdefault(row.partition, []).append(row)
+        runs: list[TaskSlice] = []
+        for piece in self._looking.pop(event.ticket):
+            self.tasks -= piece.count
+            if not self._partitions.is_ours(piece):
+                continue
+            at = 0
+            for row in rows.get(piece.partition, ()):
+                low, high = max(row.offset - piece.offset, at), min(row.end - piece.offset, piece.count)
+                if low >= high:
+                    continue
+                if low > at:
+                    runs.append(piece.part(at, low - at))
+                self._partitions.settled(piece.part(low, high - low))
+                at = high
+            if at < piece.count:
+                runs.append(piece.part(at, piece.count - at))
+        return runs
+
+    def settled(self, piece: TaskSlice) -> None:
+        piece.enter(SliceState.PASSED)
+        if piece.row is None or not self._partitions.is_ours(piece):
+            return
+        if waits_for_value(piece.row.due_ms):  # each task of a joined slice has the number of its own value
+            for row in _rows_of(piece):
+                self._due_queue.settled(row, row.offset, row.count)
+        else:
+            for offset, count in piece.places():
+                self._due_queue.settled(piece.row, offset, count)
+
+    def drops(self) -> list[LogPosition]:
+        return self._due_queue.drops()
+
+    def next_look_ms(self, now_ms: int, wall_ms: int) -> int | None:
+        if not self._is_open:
+            return None
+        at_ms = self._due_queue.next_look_ms(wall_ms)
+        return None if at_ms is None else now_ms + max(0, at_ms - wall_ms)
+
+    # --- what people see --------------------------------------------------------------------------------------
+
+    @property
+    def is_writing(self) -> bool:
+        return bool(self._to_defer or self._to_move or self._deferring or self._moving)
+
+    def on_their_way(self) -> list[TaskSlice]:
+        """Returns the pieces that are being stored, moved to another time in the store, or looked up there."""
+        kept = (self._to_defer, self._to_move, *self._deferring.values(), *self._moving.values())
+        looked = (self._to_look, *self._looking.values(), self._unconfirmed)
+        return [piece for some in kept for piece, _ in some] + [piece for some in looked for piece in some]
+
+    def in_hand(self) -> dict[int, int]:
+        return self._due_queue.in_hand_by_partition()
+
+    def in_hand_untimed(self) -> dict[int, int]:
+        return self._due_queue.untimed_by_partition()
+
+
+def answer_of_store(
+    store: DelayStore, effect: m.Defer | m.MoveDelayed | m.EnqueueDue | m.StoreRead
+) -> m.Event:
+    """Performs an effect on the store, and returns the event that answers it."""
+    match effect:
+        case m.Defer(ticket, tasks):
+            store.defer(tasks)
+            return m.Deferred(ticket)
+        case m.MoveDelayed(ticket, moves):
+            for places, due_ms, was_ms in moves:
+                store.move(places, due_ms, was_ms)
+            return m.DelayedMoved(ticket)
+        case m.EnqueueDue(rows):
+            appended = store.enqueue(rows)
+            partitions = frozenset(place.partition for place in appended)
+            return m.DueEnqueued(effect, partitions, tuple(store.fetch(rows)))
+        case m.LoadDue(partition, _, until_ms, after, limit):
+            return m.DueLoaded(effect, tuple(store.due((partition,), until_ms, after, limit)))
+        case m.FetchDue(rows):
+            found, count = fetch_page(store, rows)
+            return m.DueFetched(FetchDue(rows[:count]), tuple(found), rows[count:])
+        case m.LoadLines():
+            return load_lines(store, effect)
+        case m.LookUp(ticket, read, by_id=True):
+            whole = LogPosition(read[0].partition, read[0].base, read[-1].end - read[0].base)
+            stored = store.having_rows([task_id for tasks in read for task_id in tasks.batch.ids])
+            return m.LookedUp(ticket, tuple(store.standing(whole)), frozenset(stored))
+        case m.LookUp(ticket, read):
+            return m.LookedUp(ticket, tuple(row for tasks in read for row in _standing(store, tasks)))
+
+
+def _standing(store: DelayStore, read: Fetched) -> Iterator[Delayed]:
+    """Yields the rows of exactly these tasks.
+
+    Rows of other tasks may have the same offsets, if a topic was deleted and made anew:
+    it begins at offset 0 again.
+    """
+    for row, item in store.fetch(store.standing(LogPosition(read.partition, read.base, len(read.batch)))):
+        if (
+            isinstance(item, Undecodable)
+            or item.batch.ids == read.batch.part(row.offset - read.base, row.count).ids
+        ):
+            yield row
+
+
+def _part_of_item(item: Fetched | Undecodable, row: Delayed) -> Fetched | Undecodable:
+    if isinstance(item, Undecodable):
+        return msgspec.structs.replace(item, base=row.offset, count=row.count)
+    return Fetched(row.partition, row.offset, item.batch.part(row.offset - item.base, row.count))
+
+
+def _rows_of(piece: TaskSlice) -> list[Delayed]:
+    """Returns the parts of rows that have exactly the tasks of a piece from the store."""
+    return [part_of(part.row, part.offset, part.count) for part in piece.unjoined() if part.row is not None]
+
+
+def _way(batch: TaskBatch) -> str:
+    return ENQUEUE if batch.then == ENQUEUE else RUN
+
+
+def _deferral(piece: TaskSlice, due_ms: int) -> Deferral:
+    way = RUN if has_no_time(due_ms) else _way(piece.batch)  # the task has waited in its queue already
+    return Deferral(piece.partition, piece.offset, due_ms, way, piece.own_batch)

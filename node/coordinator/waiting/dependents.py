@@ -1,0 +1,322 @@
+"""Lets tasks wait until the tasks before them (``after`` in the message) were executed (pure).
+
+    claimable --wait--> in memory ----------2 s--> the log's store of delayed tasks
+                           |                          |
+                           `-- the awaited task ended --> looked at again: it runs, or waits for the next
+
+Only the ledger says what was executed, and "executed" is final. So a dependent never starts early, whatever was
+lost or forgotten here: the worst that can happen is that nobody looks at it again. The node may miss the end of a
+task, so it looks at its dependents again when it gets a partition, after a snapshot, and at intervals.
+
+A dependent waits for one task at a time: for a failed one if there is any and ``if_fails`` is "wait", else for the
+last one that is not executed. So a group of a million tasks costs a few looks, and not one look for each task. With
+``if_fails="cancel"``, the failure of any task of the group cancels the dependent, even if the awaited task never
+ends. So the node also checks such dependents at intervals.
+
+In the store the row of such a task has no due time, but a number made from the awaited id (``when_executed`` in
+oncekeeper/log/delay_port.py). The position of the partition passes it, so a dependent that waits for a person for a
+week holds up nothing.
+
+A dependent of a whole flow waits in the same way, for the task that a walk of the flow has found (flows.py).
+
+The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
+and each new rule about them would need a new ledger version. The node that runs a task does not submit the next one
+either, because a crash in between would lose that task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, id_text, ids_of
+from oncekeeper.log.delay_port import (
+    WHEN_EXECUTED_MS,
+    Delayed,
+    Reservation,
+    has_no_time,
+    has_order,
+    waits_for_tasks,
+    when_executed,
+)
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of
+from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.waiting.flows import Flows, FlowsWalked, flow_of
+from oncekeeper.raft.ledger.commands import Effects, MergeEnded, Outcome, Resolved, Result, Settle
+
+HERE_MS = 2_000
+"""How long a dependent waits in memory. Most chains are done by then, and the store would cost them two writes."""
+HERE_MAX = 20_000
+"""More tasks than this do not wait in memory, because the positions of their partitions cannot pass them."""
+ROWS_MAX = 200_000
+"""How many rows of the store this node indexes by their awaited task. It finds the other rows at intervals.
+Tasks with an order are always indexed, because later tasks of their value pass them only then."""
+_STARTED = frozenset({"retry", "released", "testimony"})
+"""The ledger's reasons for waiting that show an earlier claim of the task. At that claim, the tasks before it had
+been executed. A ruling shows no such claim: a recovery also puts dependents in doubt that could not start yet."""
+_NOT_WALKED = Before(0, None)  # no task has this id
+
+
+def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
+    still = failed = -1
+    end = 0
+    for span in ledger.classify(batch.after):
+        end += span.count
+        if span.outcome in (Outcome.DEAD, Outcome.CANCELLED):
+            failed = end - 1
+        elif span.outcome is not Outcome.EXECUTED:
+            still = end - 1
+    waits_for_failed = failed >= 0 and batch.if_fails in ("", "wait")
+    if failed >= 0 and batch.if_fails == "cancel":
+        still = -1
+    return Before(_at(batch.after, failed if waits_for_failed else still), _at(batch.after, failed))
+
+
+def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
+    """For a dependent that starts now, returns which of the tasks before it did not take effect."""
+    if batch.if_fails != "run":
+        return NO_IDS  # it starts only if all of them did
+    runs: list[tuple[int, int]] = []
+    keys: list[bytes] = []
+    at = 0
+    for span in ledger.classify(batch.after):
+        if span.outcome is not Outcome.EXECUTED:
+            part = batch.after.part(at, span.count)
+            runs += part.runs  # the ledger never forgets that one of these was executed
+            if span.outcome is not Outcome.NEW:  # a forgotten keyed task is NEW, and may have succeeded
+                keys += part.keys
+        at += span.count
+    return Ids(tuple(runs), tuple(keys))
+
+
+def _could_start(piece: TaskSlice) -> bool:
+    """Whether the piece was free to start already, and then waited for its queue."""
+    due_ms = piece.row.due_ms if piece.row is not None else 0
+    return has_no_time(due_ms) and not waits_for_tasks(due_ms)
+
+
+def _at(ids: Ids, at: int) -> TaskId | None:
+    return next(iter(ids.part(at, 1))) if at >= 0 else None
+
+
+def ended_by(effects: Effects) -> Ids:
+    """Returns the tasks that a proposal may have made executed or dead. Cancelled ones have events of their own."""
+    runs: list[tuple[int, int]] = []
+    keys: list[bytes] = []
+    settled = [
+        settlement.ids
+        for command in effects.proposal.commands
+        if isinstance(command, Settle)
+        for settlement in command.settlements
+        if settlement.result in (Result.DONE, Result.DEAD)
+    ]
+    for ids in (
+        *settled,
+        *(event.ids for event in effects.events if isinstance(event, Resolved | MergeEnded)),
+    ):
+        runs += ids.runs
+        keys += ids.keys
+    return Ids(tuple(runs), tuple(keys))
+
+
+class _Awaited(NamedTuple):
+    """The task for which a row of the store waits."""
+
+    id: TaskId
+    end: Outcome | None  # when the row was stored
+    is_only: bool
+    """Whether only the end of this task lets the row's tasks go on."""
+
+
+class Dependents:
+    def __init__(self, ledger: LedgerReads, partitions: Partitions) -> None:
+        self._ledger = ledger
+        self._partitions = partitions
+        self._here: dict[int, tuple[int, int, TaskSlice]] = {}  # number -> until when, awaited key, piece
+        self.flows = Flows(ledger)
+        self._number = 0
+        self._by_key: dict[int, set[int]] = {}
+        self._rows: dict[int, dict[Delayed, _Awaited]] = {}
+        """By awaited key."""
+        self._known = 0
+        self.due: Left[Delayed] = Left()
+        """The rows of the store whose tasks have to be looked at again."""
+        self.freed: Left[TaskSlice] = Left()
+        """The pieces from memory that have to be looked at again."""
+        self._cancels: dict[tuple[str, bool], list[TaskSlice]] = {}
+        self._epochs: dict[int, int] = {}
+        self.tasks = 0
+        """How many tasks wait in memory."""
+
+    # --- what waits -------------------------------------------------------------------------------------------
+
+    def before(self, piece: TaskSlice) -> Before:
+        """Returns what this piece has to wait for. Asks the ledger each time."""
+        if _could_start(piece):
+            return Before(None, None)
+        found = self._look(piece)
+        if flow_of(piece.batch) is not None:
+            return found  # a flow may have grown since, by the retry of a failed task
+        if not isinstance(found.awaited, bytes) or self._ledger.describe(found.awaited).state != "new":
+            return found
+        # The ledger forgets keyed tasks that were executed. But if this dependent has started before, the tasks
+        # before it had been executed.
+        return Before(None, None) if self._has_started(piece) else found
+
+    def _look(self, piece: TaskSlice) -> Before:
+        if (flow := flow_of(piece.batch)) is None:
+            return look_before(self._ledger, piece.batch)
+        return self.flows.before(flow, piece.ids) or _NOT_WALKED
+
+    def holds(self, piece: TaskSlice, now_ms: int) -> bool:
+        """Keeps the piece if its flow must be walked before ``before`` can answer."""
+        return not _could_start(piece) and self.flows.holds(piece, now_ms)
+
+    def walked(self, event: FlowsWalked, now_ms: int) -> None:
+        self.freed += filter(self._partitions.is_ours, self.flows.walked(event, now_ms))
+
+    def _has_started(self, piece: TaskSlice) -> bool:
+        return all(self._ledger.describe(task_id).why in _STARTED for task_id in piece.ids)
+
+    def wait(self, piece: TaskSlice, before: Before, now_ms: int) -> None:
+        """Keeps the piece in memory until the awaited task has ended."""
+        piece.enter(SliceState.BLOCKED)
+        if not self._partitions.is_ours(piece):
+            return
+        self._number += 1
+        self._here[self._number] = (now_ms + HERE_MS, before.key, piece)
+        self._by_key.setdefault(before.key, set()).add(self._number)
+        self.tasks += piece.count
+
+    def cancel(self, piece: TaskSlice, failed: TaskId) -> None:
+        """Cancels a dependent, because a task before it failed."""
+        piece.enter(SliceState.BLOCKED)
+        if not self._partitions.is_ours(piece):
+            return
+        by = f"the failure of task {id_text(failed)}"
+        self._cancels.setdefault((by, is_keyed(piece)), []).append(piece)
+
+    @property
+    def has_cancels(self) -> bool:
+        return bool(self._cancels)
+
+    def take_cancels(self) -> list[tuple[str, list[TaskSlice]]]:
+        """Returns groups of pieces to cancel, each with its reason. No group mixes keyed ids and range ids."""
+        cancels, self._cancels = self._cancels, {}
+        return [(by, pieces) for (by, _), pieces in cancels.items()]
+
+    def for_store(self, now_ms: int) -> Iterator[TaskSlice]:
+        """Takes out the pieces that have waited in memory for long, or are too many."""
+        while self._here:
+            number = next(iter(self._here))
+            if self._here[number][0] > now_ms and self.tasks <= HERE_MAX:
+                return
+            yield self._take(number)
+
+    def _take(self, number: int) -> TaskSlice:
+        _, key, piece = self._here.pop(number)
+        numbers = self._by_key[key]
+        numbers.remove(number)
+        if not numbers:
+            del self._by_key[key]
+        self.tasks -= piece.count
+        return piece
+
+    def stored(self, row: Delayed, piece: TaskSlice) -> None:
+        """The store has this row of a dependent. If the awaited task ended during the write, it is due now."""
+        before = self._look(piece)
+        if not before.awaited or when_executed(before.key, row.may_have_run) != row.due_ms:
+            self.due.append(row)
+        elif self._known < ROWS_MAX or has_order(piece.batch):
+            rows = self._rows.setdefault(before.key, {})
+            is_plain = piece.batch.if_fails != "cancel" or len(piece.batch.after) == 1
+            is_only = is_plain and flow_of(piece.batch) is None
+            self._known += row not in rows
+            rows[row] = _Awaited(before.awaited, self._end_of(before.awaited), is_only)
+
+    def _end_of(self, task_id: TaskId) -> Outcome | None:
+        (span,) = self._ledger.classify(ids_of([task_id]))
+        return span.outcome if span.outcome in (Outcome.EXECUTED, *FAILED) else None
+
+    # --- what ended -------------------------------------------------------------------------------------------
+
+    def __bool__(self) -> bool:
+        return bool(self._here or self._rows)
+
+    def ended(self, ids: Ids | None) -> None:
+        """These tasks have ended, or may have; None: any of them."""
+        if ids is None:
+            for key in (*self._by_key, *self._rows):
+                self._free(key)
+            return
+        for start, count in ids.runs:
+            if count <= len(self._by_key) + len(self._rows):
+                for number in range(start, start + count):
+                    self._free(key_of(number))
+            else:
+                first = key_of(start)
+                awaited = (*self._by_key, *self._rows)
+                for key in [key for key in awaited if (key - first) % (1 << 40) < count]:
+                    self._free(key)
+        for task_id in ids.keys:
+            self._free(key_of(task_id))
+
+    def _free(self, key: int) -> None:
+        for number in sorted(self._by_key.get(key, ())):
+            self.freed.append(self._take(number))
+        if rows := self._rows.pop(key, None):
+            self._known -= len(rows)
+            self.due += rows
+
+    # --- what the store has -------------------------------------------------------------------------------------
+
+    def assign(self, epochs: Mapping[int, int]) -> None:
+        """Forgets what belongs to partitions that are not ours any more, or that this node has got anew."""
+        pieces = self._here.items()
+        for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
+            self._take(number)
+        self._cancels = {
+            way: still
+            for way, pieces in self._cancels.items()
+            if (still := [piece for piece in pieces if self._partitions.is_ours(piece)])
+        }
+        kept = {number for number, epoch in epochs.items() if self._epochs.get(number) == epoch}
+        self.due[:] = [row for row in self.due if row.partition in kept]
+        if self._rows and not self._epochs.keys() <= kept:
+            ours = {
+                key: {row: awaited for row, awaited in rows.items() if row.partition in kept}
+                for key, rows in self._rows.items()
+            }
+            self._rows = {key: rows for key, rows in ours.items() if rows}
+            self._known = sum(map(len, self._rows.values()))
+        self._epochs = dict(epochs)
+
+    def is_waiting(self, reservation: Reservation) -> bool:
+        """Whether nothing has happened to the task that a stored dependent awaits, since it was found waiting."""
+        row, offset = reservation.row, reservation.offset
+        rows = self._rows_like(row)
+        parts = (
+            each for each in rows if each.partition == row.partition and each.offset <= offset < each.end
+        )
+        awaited = rows.get(row) or rows.get(next(parts, row))
+        return awaited is not None and self._end_of(awaited.id) is awaited.end
+
+    def _rows_like(self, row: Delayed) -> Mapping[Delayed, _Awaited]:
+        return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
+
+    def unknown(self, rows: Iterable[Delayed]) -> list[Delayed]:
+        """Returns the rows that must be fetched and checked. Leaves out a row if this node has indexed it, and only
+        the end of its awaited task can free it."""
+        return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]
+
+    # --- what people see ----------------------------------------------------------------------------------------
+
+    def next_look_ms(self) -> int | None:
+        return next(iter(self._here.values()))[0] if self._here else None
+
+    def pieces(self) -> list[TaskSlice]:
+        cancels = [each for some in self._cancels.values() for each in some]
+        return [piece for _, _, piece in self._here.values()] + cancels + self.flows.pieces()

@@ -1,0 +1,395 @@
+"""The delayed tasks that this node has loaded from the store, and when it runs or enqueues them (pure).
+
+    store --LoadDue--> wheel --due--> FetchDue --> the coordinator runs them ----settled----> drops
+                            `--due--> EnqueueDue (appended anew, and no longer here)
+
+The wheel holds rows, not messages: those that are due within the horizon, and at most about ``rows_max`` for
+each partition. The rows of a partition are loaded in due order. The *frontier* is the last row that was
+loaded. A row that is stored later and is due before the frontier goes directly into the wheel, because no
+later page will contain it.
+
+A message is fetched when its row is due. The store returns it only if it still waits for that time. So other nodes
+need not tell us when they delete or move a row.
+
+A row waits in the wheel until it is due. From then on its tasks are *busy*, until they have been settled, moved or
+enqueued. If they are loaded again meanwhile, also as a part of their row, they are ignored, so that they do not run
+twice. After a crash, or on another node, the row is fetched again, and the ledger says which of its tasks have run.
+
+All times are wall-clock times, because users give due times by it. The clock may jump: see
+node/coordinator/waiting/timing_wheel.py.
+
+A row is deleted only after its task has ended.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from oncekeeper.dedup.ids import Ids
+from oncekeeper.dedup.runmap import RunMap
+from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, gathered, has_no_time
+from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
+
+T = TypeVar("T")
+
+OFFSET_MAX = 1 << 62
+
+LOOK_MS_MAX = 1_000
+"""The longest time between two looks while tasks wait, because the wall clock may be set forward meanwhile."""
+
+
+class DueSettings(msgspec.Struct, frozen=True):
+    horizon_ms: int = 60_000
+    rows_max: int = 5_000  # of one partition in the wheel; more are loaded when half of them are gone
+    fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
+    fetch_rows_max: int = 256  # of one FetchDue; the event loop reads them, and must not delay heartbeats
+
+
+# --- what it asks for -----------------------------------------------------------------------------------------
+
+
+class LoadDue(msgspec.Struct, frozen=True):
+    """``store.due((partition,), until_ms, after, limit)``; the answer goes to ``loaded``."""
+
+    partition: int
+    epoch: int
+    until_ms: int
+    after: Delayed | None
+    limit: int
+
+
+class FetchDue(msgspec.Struct, frozen=True):
+    """``store.fetch(rows)``; the answer goes to ``fetched``."""
+
+    rows: tuple[Delayed, ...]
+
+
+class EnqueueDue(msgspec.Struct, frozen=True):
+    """``store.enqueue(rows)``; then ``fetched`` is called with the rows that could not be enqueued."""
+
+    rows: tuple[Delayed, ...]
+
+
+Effect = LoadDue | FetchDue | EnqueueDue
+
+
+class _Known(msgspec.Struct):
+    """How far a partition was loaded: up to the row ``after``, its frontier."""
+
+    epoch: int
+    after: Delayed | None = None
+    cut: bool = True  # more rows may follow soon after the frontier: the last page was full, or none came yet
+    loading: bool = False
+    stale: bool = False  # somebody moved rows while a page was being loaded
+    rows: set[Delayed] = msgspec.field(default_factory=set)  # in the wheel
+    late: list[Delayed] = msgspec.field(default_factory=list)
+    """Rows that were stored while a page was being loaded. The page may have been read before they were stored, and
+    so lack them, although its end moves the frontier past them."""
+
+    def holds(self, row: Delayed) -> bool:
+        """Whether a row that is stored now is before the frontier, so that no later page will contain it."""
+        return self.after is not None and row <= self.after
+
+
+class _Busy:
+    """The tasks that are due and in this node's hands, each with the due time of its row."""
+
+    def __init__(self) -> None:
+        self.by_partition: dict[int, RunMap[int]] = {}
+
+    def __len__(self) -> int:
+        return sum(map(len, self.by_partition.values()))
+
+    def add(self, row: Delayed) -> None:
+        if row.partition not in self.by_partition:
+            self.by_partition[row.partition] = RunMap()
+        self.by_partition[row.partition].set(Ids(((row.offset, row.count),)), row.due_ms)
+
+    def parts(self, row: Delayed, are_busy: bool) -> list[Delayed]:
+        """Returns the parts of the row that are busy, or those that are not."""
+        busy = self.by_partition.get(row.partition)
+        if not busy:
+            return [] if are_busy else [row]
+        parts, at = [], row.offset
+        for count, due_ms in busy.spans(Ids(((row.offset, row.count),))):
+            if (due_ms == row.due_ms) == are_busy:
+                parts.append(row if count == row.count else part_of(row, at, count))
+            at += count
+        return parts
+
+    def remove(self, row: Delayed) -> bool:
+        """Returns whether some of the row's tasks were busy."""
+        parts = self.parts(row, True)
+        for part in parts:
+            self.by_partition[row.partition].remove(Ids(((part.offset, part.count),)))
+        return bool(parts)
+
+
+def part_of(row: Delayed, offset: int, count: int) -> Delayed:
+    return Delayed(row.due_ms, row.partition, offset, count, row.then)
+
+
+def _runs(rows: Iterable[Delayed]) -> Iterator[tuple[Delayed, list[Delayed]]]:
+    """Groups rows that follow each other without a gap and have the same due time. Yields each group after one row
+    that covers it. Single submits have a row each, and ``_Busy`` takes as long for one row as for a group."""
+    run: list[Delayed] = []
+    due_ms = partition = end = 0
+    for row in rows:
+        if run and (row.offset != end or row.due_ms != due_ms or row.partition != partition):
+            yield part_of(run[0], run[0].offset, end - run[0].offset), run
+            run = []
+        run.append(row)
+        due_ms, partition, end = row.due_ms, row.partition, row.offset + row.count
+    if run:
+        yield part_of(run[0], run[0].offset, end - run[0].offset), run
+
+
+class DueQueue:
+    def __init__(self, settings: DueSettings, wall_ms: int) -> None:
+        self._settings = settings
+        self._wheel: TimingWheel[Delayed] = TimingWheel(wall_ms)
+        self._known: dict[int, _Known] = {}
+        # The key says whether the rows are to be enqueued.
+        self._due: dict[bool, deque[Delayed]] = {False: deque(), True: deque()}
+        self._busy = _Busy()
+        self._settled: list[
+            Delayed
+        ] = []  # still busy, so that they are not fetched again before they are dropped
+        self._drops: list[LogPosition] = []
+
+    # --- partitions -----------------------------------------------------------------------------------------
+
+    def assign(self, epochs: Mapping[int, int]) -> None:
+        """Keeps exactly these partitions, each with its epoch. Rows that belong to another epoch are forgotten."""
+        gone = {number for number, known in self._known.items() if epochs.get(number) != known.epoch}
+        if gone:
+            for number in gone:
+                self._busy.by_partition.pop(number, None)
+                for row in self._known.pop(number).rows:
+                    self._wheel.cancel(row)
+            self._due = {
+                way: deque(row for row in due if row.partition not in gone) for way, due in self._due.items()
+            }
+        for number in epochs.keys() - self._known.keys():
+            self._known[number] = _Known(epochs[number])
+
+    def reload(self, partition: int) -> int:
+        """Loads a partition anew from its beginning, because another node may have moved some of its rows.
+
+        Returns how many of its rows were in the wheel.
+        """
+        known = self._known.get(partition)
+        if known is None:
+            return 0
+        for row in known.rows:
+            self._wheel.cancel(row)
+        # A page that is being loaded now may have been read before the change, so it will be ignored.
+        self._known[partition] = _Known(known.epoch, loading=known.loading, stale=known.loading)
+        return len(known.rows)
+
+    # --- loading --------------------------------------------------------------------------------------------
+
+    def _loads(self, wall_ms: int) -> Iterator[LoadDue]:
+        s = self._settings
+        for number, known in self._known.items():
+            if known.loading or len(known.rows) > s.rows_max // 2:
+                continue
+            frontier_ms = known.after.due_ms if known.after is not None else 0
+            if not known.cut and frontier_ms >= wall_ms + s.horizon_ms // 2:
+                continue
+            known.loading = True
+            until_ms = max(frontier_ms, wall_ms + s.horizon_ms)
+            yield LoadDue(number, known.epoch, until_ms, known.after, s.rows_max - len(known.rows))
+
+    def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> None:
+        known = self._known.get(load.partition)
+        if known is None or known.epoch != load.epoch:
+            return
+        known.loading = False
+        late, known.late = known.late, []
+        if known.stale:
+            known.stale = False
+            return
+        known.cut = len(rows) >= load.limit
+        # If the page was not full, it holds all rows up to ``until_ms``:
+        # the frontier is after the last possible one.
+        known.after = rows[-1] if known.cut else Delayed(load.until_ms, load.partition, OFFSET_MAX)
+        for row in rows:
+            self._insert(known, row)
+        self.stored(late)
+
+    def stored(self, rows: Iterable[Delayed]) -> None:
+        """This node has written these rows to the store. Those before the frontier go into the wheel."""
+        for row in rows:
+            known = self._known.get(row.partition)
+            if known is None:
+                continue
+            if known.holds(row):
+                self._insert(known, row)
+                if len(known.rows) > 2 * self._settings.rows_max:
+                    self.reload(row.partition)  # too many in the wheel: keep only the soonest
+            elif known.loading:
+                known.late.append(row)
+
+    def _insert(self, known: _Known, row: Delayed) -> None:
+        if row not in self._wheel and self._busy.parts(row, False):
+            self._wheel.insert(row.due_ms, row)
+            known.rows.add(row)
+
+    # --- time -----------------------------------------------------------------------------------------------
+
+    def look(self, wall_ms: int, room: int) -> list[Effect]:
+        """Returns what to do now. The tasks to run are at most about ``room``."""
+        for row in self._wheel.advance(wall_ms):
+            self._known[row.partition].rows.discard(row)
+            self._is_due(row, row.then == ENQUEUE)
+        effects: list[Effect] = []
+        s = self._settings
+        if self._due[False] and (run := self._take(False, wall_ms, min(room, s.fetch_max), s.fetch_rows_max)):
+            effects.append(FetchDue(run))
+        if self._due[True] and (enqueue := self._take(True, wall_ms, s.fetch_max, s.fetch_max)):
+            effects.append(EnqueueDue(enqueue))
+        effects.extend(self._loads(wall_ms))
+        return effects
+
+    def _is_due(self, row: Delayed, way: bool) -> None:
+        for part in self._busy.parts(row, False):
+            self._busy.add(part)
+            self._due[way].append(part)
+
+    def _take(self, way: bool, wall_ms: int, room: int, rows_max: int) -> tuple[Delayed, ...]:
+        taken: list[Delayed] = []
+        due = self._due[way]
+        while due and room > 0 and len(taken) < rows_max:
+            row = due.popleft()
+            if row.due_ms > wall_ms and not has_no_time(row.due_ms):  # the clock was set back meanwhile
+                self._busy.remove(row)
+                self._insert(self._known[row.partition], row)
+            else:
+                room -= row.count
+                taken.append(row)
+        return tuple(taken)
+
+    def next_look_ms(self, wall_ms: int) -> int | None:
+        """Returns when to look again (wall clock), or None if no task waits here.
+
+        Loading pages needs no time of its own: the coordinator looks about every second anyway.
+        """
+        due_ms = self._wheel.next_due_ms()
+        if due_ms is None and not any(self._due.values()):
+            return None
+        latest = wall_ms + LOOK_MS_MAX
+        return latest if due_ms is None else min(due_ms, latest)
+
+    def resumed(self, rows: Iterable[Delayed]) -> None:
+        """The queue of these rows was resumed, so they are due now."""
+        for whole, run in _runs(rows):
+            if whole.partition not in self._known:
+                continue
+            if self._busy.parts(whole, True):
+                for row in run:
+                    self._is_due(row, False)
+            else:
+                self._busy.add(whole)
+                self._due[False].extend(run)
+
+    def hurry(self, row: Delayed) -> None:
+        """Fetches a row whose wait may be over, even if many others were due before it."""
+        if row.partition in self._known:
+            self._is_due(row, row.then == ENQUEUE)
+
+    def is_busy(self, partition: int, offset: int) -> bool:
+        busy = self._busy.by_partition.get(partition)
+        return busy is not None and busy.get(offset) is not None
+
+    def not_busy(self, row: Delayed) -> list[Delayed]:
+        return self._busy.parts(row, False)
+
+    def take(self, row: Delayed) -> None:
+        """Another part of the coordinator has fetched these tasks. Nothing is busy in a paused partition, because
+        ``assign`` would never forget it."""
+        if row.partition in self._known:
+            self._busy.add(row)
+
+    @property
+    def has_due(self) -> bool:
+        """Whether rows wait to be fetched."""
+        return bool(self._due[False])
+
+    # --- how they ended -------------------------------------------------------------------------------------
+
+    def fetched(self, fetch: FetchDue, found: Sequence[tuple[Delayed, T]]) -> list[tuple[Delayed, int, T]]:
+        """Returns what to run, each with the epoch of its partition.
+
+        Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are forgotten. Then
+        the rest of their row comes in parts, and each part is a row of its own.
+        """
+        there = {whole.partition for whole, _ in _runs(fetch.rows) if self._busy.remove(whole)}
+        ours = [
+            (row, self._known[row.partition].epoch, item) for row, item in found if row.partition in there
+        ]
+        for whole, _ in _runs([row for row, _, _ in ours]):
+            self._busy.add(whole)
+        return ours
+
+    def put_off(self, rows: Sequence[Delayed]) -> None:
+        """These rows of a FetchDue were not fetched, because the answer was large enough. The next fetch begins
+        with them."""
+        self._due[False].extendleft(part for row in rows[::-1] for part in self._busy.parts(row, True)[::-1])
+
+    def settled(self, row: Delayed, offset: int, count: int) -> None:
+        """The ledger has these tasks of a due row executed, dead or cancelled, or they were parked."""
+        self._settled.append(part_of(row, offset, count))
+
+    def forget(self, place: LogPosition) -> None:
+        """Lets the store delete these tasks, because they were cancelled."""
+        self._drops.append(place)
+
+    def moved(self, row: Delayed, offset: int, count: int, due_ms: int) -> None:
+        """The store has moved these tasks of a due row to another due time, durably."""
+        self.left(row, offset, count)
+        self.stored((msgspec.structs.replace(row, offset=offset, count=count, due_ms=due_ms),))
+
+    def again(self, row: Delayed, offset: int, count: int) -> None:
+        """Fetches these tasks of a due row again before they run. They waited in memory, and somebody may have
+        deleted or moved them in the store meanwhile."""
+        if row.partition in self._known:
+            part = part_of(row, offset, count)
+            self._busy.add(part)
+            self._due[part.then == ENQUEUE].append(part)
+
+    def left(self, row: Delayed, offset: int, count: int) -> None:
+        """This node has finished with these tasks of a due row."""
+        self._busy.remove(part_of(row, offset, count))
+
+    def drops(self) -> list[LogPosition]:
+        """Returns what the store may delete, as found since the last call."""
+        for row in self._settled:
+            self._busy.remove(row)
+            self._drops.append(LogPosition(row.partition, row.offset, row.count))
+        self._settled = []
+        drops, self._drops = gathered(self._drops), []
+        return drops
+
+    # --- what people see ------------------------------------------------------------------------------------
+
+    def untimed_by_partition(self) -> dict[int, int]:
+        """Counts the tasks in hand whose rows have no due time: they waited for their queue, or for other tasks."""
+        return {
+            number: sum(len(offsets) for offsets, due_ms in busy.items() if has_no_time(due_ms))
+            for number, busy in self._busy.by_partition.items()
+        }
+
+    def in_hand_by_partition(self) -> dict[int, int]:
+        """Counts the tasks that are due but not settled, or settled but not deleted from the store yet.
+
+        The store still counts them as delayed.
+        """
+        tasks = {number: len(busy) for number, busy in self._busy.by_partition.items() if busy}
+        for place in gathered(self._drops):
+            tasks[place.partition] = tasks.get(place.partition, 0) + place.count
+        return tasks

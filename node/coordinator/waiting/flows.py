@@ -1,0 +1,166 @@
+"""Keeps the dependents of flows while their flows are walked, and remembers what the walks have found (pure).
+
+    claimable --state unknown or out of date--> WalkFlows --> FlowsWalked --> sorted again: it runs, or waits
+
+Once the state is known, such a dependent waits for one task of the flow, as other dependents do (dependents.py).
+The walks need the log, so they run outside of the coordinator (``FlowWalks``, node/effects/flow_reader.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from itertools import islice, takewhile
+
+import msgspec
+
+from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
+from oncekeeper.log.children import Children, Listed
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.flows import parents_in
+from oncekeeper.node.coordinator.base.flow_walk import (
+    STEP_IDS,
+    Before,
+    Flow,
+    FlowState,
+    FlowWalk,
+    Round,
+    before_in,
+)
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.raft.ledger.reads import LedgerReads
+
+FRESH_MS = 10_000
+"""After this time a flow that is not over is walked in full again, to find failures. It is less than RELOAD_MS of
+delays.py, after which the dependents in the store are looked at."""
+KEPT_MS = 60_000
+"""What is known of a flow is forgotten if no dependent has asked for so long."""
+FLOWS_AT_ONCE = 256
+
+
+class WalkFlows(msgspec.Struct, frozen=True):
+    """An effect: let ``FlowWalks`` go on with these flows."""
+
+    flows: tuple[Flow, ...]
+
+
+class FlowsWalked(msgspec.Struct, frozen=True):
+    """The answer to WalkFlows."""
+
+    states: dict[Flow, FlowState]
+
+
+def flow_of(batch: TaskBatch) -> Flow | None:
+    return Flow(batch.after, batch.if_fails) if parents_in(batch.after) else None
+
+
+class Flows:
+    def __init__(self, ledger: LedgerReads) -> None:
+        self._ledger = ledger
+        self._states: dict[Flow, tuple[int, FlowState]] = {}  # with the time of the walk; the oldest first
+        self._to_walk: dict[Flow, list[TaskSlice]] = {}
+        self._walking: dict[Flow, list[TaskSlice]] = {}
+
+    def state(self, flow: Flow) -> FlowState | None:
+        """Returns what the last walk has found."""
+        return self._states[flow][1] if flow in self._states else None
+
+    def before(self, flow: Flow, ids: Ids) -> Before | None:
+        """Returns what these dependents wait for; None if their flow must be walked first."""
+        state = self.state(flow)
+        return None if state is None else before_in(self._ledger, state, flow.if_fails, ids)
+
+    def holds(self, piece: TaskSlice, now_ms: int) -> bool:
+        """Takes a dependent whose flow must be walked first. ``walked`` returns it."""
+        if (flow := flow_of(piece.batch)) is None:
+            return False
+        before = self.before(flow, piece.ids)
+        if before is not None and (before == (None, None) or now_ms - self._states[flow][0] < FRESH_MS):
+            return False
+        piece.enter(SliceState.WALKING)
+        (self._walking if flow in self._walking else self._to_walk).setdefault(flow, []).append(piece)
+        return True
+
+    def walks(self) -> list[WalkFlows]:
+        """Returns the effect that is needed now. Only one is under way at a time."""
+        if self._walking or not self._to_walk:
+            return []
+        for flow in list(islice(self._to_walk, FLOWS_AT_ONCE)):
+            self._walking[flow] = self._to_walk.pop(flow)
+        return [WalkFlows(tuple(self._walking))]
+
+    def walked(self, event: FlowsWalked, now_ms: int) -> list[TaskSlice]:
+        for flow, state in event.states.items():
+            self._states.pop(flow, None)
+            self._states[flow] = now_ms, state
+        for flow in list(takewhile(lambda flow: now_ms - self._states[flow][0] > KEPT_MS, self._states)):
+            del self._states[flow]
+        walked, self._walking = self._walking, {}
+        return [piece for pieces in walked.values() for piece in pieces]
+
+    def pieces(self) -> list[TaskSlice]:
+        return [piece for some in (*self._to_walk.values(), *self._walking.values()) for piece in some]
+
+
+class _Kept(msgspec.Struct):
+    walk: FlowWalk
+    full_ms: int  # when its last full round began
+    used_ms: int
+
+
+class FlowWalks:
+    """The walks of a node. Each goes on where it has stopped."""
+
+    def __init__(self, ledger: LedgerReads) -> None:
+        self._ledger = ledger
+        self._kept: dict[Flow, _Kept] = {}  # the one that was used last is last
+
+    def rounds(self, effect: WalkFlows, now_ms: int) -> Generator[Ids, Children, FlowsWalked]:
+        """Makes a round of each flow, as ``FlowWalk.round``. Small flows share their reads."""
+        for flow in list(takewhile(lambda flow: now_ms - self._kept[flow].used_ms > KEPT_MS, self._kept)):
+            del self._kept[flow]
+        states: dict[Flow, FlowState] = {}
+        rounds = {flow: self._round(flow, now_ms) for flow in effect.flows}
+        asked = {flow: next(each) for flow, each in rounds.items()}
+        while asked:
+            some, wanted = _first(asked)
+            children = yield wanted
+            for flow, its in _shared_out(children, some):
+                try:
+                    asked[flow] = rounds[flow].send(its)
+                except StopIteration as end:
+                    states[flow] = end.value
+        return FlowsWalked(states)
+
+    def _round(self, flow: Flow, now_ms: int) -> Round:
+        kept = self._kept.pop(flow, None) or _Kept(FlowWalk(flow), now_ms - FRESH_MS, now_ms)
+        if is_full := now_ms - kept.full_ms >= FRESH_MS:
+            kept.full_ms = now_ms
+        yield NO_IDS  # so that each round has a first step
+        state = yield from kept.walk.round(self._ledger, is_full)
+        if state.executed < state.tasks:
+            self._kept[flow] = _Kept(kept.walk, kept.full_ms, now_ms)
+        return state
+
+
+def _first(asked: dict[Flow, Ids]) -> tuple[dict[Flow, Ids], Ids]:
+    """Takes out the first flows, which together ask for about STEP_IDS tasks. Returns them, and these tasks."""
+    some: dict[Flow, Ids] = {}
+    wanted: dict[TaskId, None] = {}
+    while asked and len(wanted) < STEP_IDS:
+        flow = next(iter(asked))
+        some[flow] = asked.pop(flow)
+        wanted.update(dict.fromkeys(some[flow]))
+    return some, ids_of(wanted)
+
+
+def _shared_out(children: Children, asked: dict[Flow, Ids]) -> Sequence[tuple[Flow, Children]]:
+    lists: dict[TaskId, list[Listed]] = {}
+    for each in children.listed:
+        lists.setdefault(each.parent, []).append(each)
+    unlisted = set(children.unlisted)
+    shares = []
+    for flow, ids in asked.items():
+        parents = dict.fromkeys((*ids, *(children.leads[each] for each in ids if each in children.leads)))
+        listed = [each for parent in parents for each in lists.get(parent, ())]
+        shares.append((flow, Children(listed, [*filter(unlisted.__contains__, parents)])))
+    return shares

@@ -1,0 +1,96 @@
+"""Moves tasks of queues that this node does not serve to the nodes that serve them (pure).
+
+In most logs a partition has tasks of all queues, and only its owner reads it. So a node that serves only some
+queues also reads tasks of others. It appends each of them to a partition whose owner serves the queue, and only
+then lets its own position pass the task. A crash in between leaves the task in the log twice, and only one of the
+two can be claimed.
+
+If no live node serves a queue, its tasks wait in the log's store, like those of a paused queue. In memory they
+would take the room of other tasks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping
+
+from oncekeeper.log.delay_port import enqueued
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+
+LOOK_MS = 1_000
+"""How often to look whether another node serves a queue, if its tasks cannot wait in the store."""
+
+
+class Forwarder:
+    def __init__(
+        self, served: frozenset[str], numbers: Iterator[int], has_remote: Callable[[str], bool]
+    ) -> None:
+        """``served``: the queues that this node serves; empty: all. It also serves those for which it
+        ``has_remote`` workers."""
+        self._has_remote = has_remote
+        self._served = served
+        self._numbers = numbers
+        self._turns = itertools.count()
+        self._owners: Mapping[int, frozenset[str]] = {}
+        self._waiting: list[tuple[int, TaskSlice]] = []
+        self._moving: dict[int, list[TaskSlice]] = {}
+        self.tasks = 0
+        """How many tasks are on their way."""
+        self.unserved: frozenset[str] = frozenset()
+        """The queues whose tasks this node has read, and that no live node serves."""
+
+    def serves(self, queue: str) -> bool:
+        return not self._served or queue in self._served or self._has_remote(queue)
+
+    def assign(self, owners: Mapping[int, frozenset[str]]) -> None:
+        """``owners``: the queues that the owner of each partition serves; an empty set: all."""
+        self._owners = owners
+        self.look_at_unserved()
+
+    def look_at_unserved(self) -> None:
+        self.unserved = frozenset(
+            each for each in self.unserved if not (self._places(each) or self.serves(each))
+        )
+
+    def forward(self, piece: TaskSlice) -> bool:
+        """Moves the piece to a node that serves its queue. Returns False if there is none."""
+        places = self._places(piece.batch.queue)
+        if not places:
+            self.unserved |= {piece.batch.queue}
+            return False
+        piece.enter(SliceState.FORWARDING)
+        self.tasks += piece.count
+        place = places[next(self._turns) % len(places)]
+        self._waiting += [(place, part) for part in piece.unjoined()]
+        return True
+
+    def _places(self, queue: str) -> list[int]:
+        return [number for number, served in self._owners.items() if not served or queue in served]
+
+    def moves(self) -> Iterator[m.Forward]:
+        """Moves all that has gathered. One write runs at a time, because few large writes are fast."""
+        if self._waiting and not self._moving:
+            ticket = next(self._numbers)
+            self._moving[ticket] = [piece for _, piece in self._waiting]
+            tasks = tuple((partition, _message(piece)) for partition, piece in self._waiting)
+            self._waiting = []
+            yield m.Forward(ticket, tasks)
+
+    def moved(self, ticket: int) -> list[TaskSlice]:
+        """The log has the tasks in their new places. Returns the pieces, which the position may pass."""
+        pieces = self._moving.pop(ticket)
+        self.tasks -= sum(piece.count for piece in pieces)
+        return pieces
+
+    def pieces(self) -> list[TaskSlice]:
+        return [piece for _, piece in self._waiting] + [
+            piece for some in self._moving.values() for piece in some
+        ]
+
+
+def _message(piece: TaskSlice) -> TaskBatch:
+    batch = piece.own_batch
+    # A delayed task that gets here was due. It must not wait a second time.
+    return enqueued(batch) if batch.due_ms else batch

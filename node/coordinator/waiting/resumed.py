@@ -1,0 +1,116 @@
+"""When a queue is resumed, finds its tasks that have waited in the log's store (pure).
+
+Their rows have a due time that stands for the queue (``when_resumed`` in oncekeeper/log/delay_port.py), so the
+rows of one queue lie beside each other in due order. A *look* goes through all such rows of a partition, page by
+page, and leaves out the queues that are paused: their rows are not even read, however many there are.
+
+A partition is looked through when this node gets it, when a queue was paused or resumed, and again at intervals,
+because a write of the partition's former owner may reach the store late. A look also finds the tasks that wait for
+other tasks (node/coordinator/waiting/dependents.py): their rows come after those of the queues. The rows of values
+come last. There may be millions, so a look only finds out which shelves have some (value_shelf.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from oncekeeper.log.delay_port import (
+    SHELF_NUMBERS,
+    WHEN_RESUMED_MS,
+    Delayed,
+    shelf_of,
+    waits_for_value,
+    when_resumed,
+)
+from oncekeeper.node.coordinator.base.slices import Left
+from oncekeeper.node.coordinator.waiting.due_queue import OFFSET_MAX, LoadDue
+
+PAGE_ROWS = 1_024
+_END_MS = 2 * WHEN_RESUMED_MS
+
+
+@dataclass(slots=True)
+class _Look:
+    epoch: int
+    after: Delayed
+    loading: bool = False
+    anew: bool = False
+    """Whether to ignore the page that is being loaded, and begin again:
+    something changed after it was asked for."""
+
+
+class ResumedTasks:
+    def __init__(self) -> None:
+        self._looks: dict[int, _Look] = {}
+        self._epochs: dict[int, int] = {}  # of the partitions that this node owns
+        self._paused: list[int] = []  # the due times of paused queues, ascending
+        self.shelves: Left[tuple[int, int]] = Left()
+        """Partitions, each with a shelf that has rows there."""
+
+    def pause(self, queues: Iterable[str], epochs: Mapping[int, int]) -> None:
+        """Exactly these queues are paused now."""
+        self._paused = sorted(map(when_resumed, queues))
+        self.look_again(epochs)
+
+    def look_again(self, epochs: Mapping[int, int]) -> None:
+        """Looks through these partitions from the beginning. A look that is under way begins again."""
+        for number in epochs.keys() & self._looks.keys():
+            look = self._looks[number]
+            look.anew = look.loading
+            look.after = _before(number, WHEN_RESUMED_MS)
+        self.look_through(epochs)
+
+    def look_through(self, epochs: Mapping[int, int]) -> None:
+        """Looks through these partitions. A look that is under way continues."""
+        for number, epoch in epochs.items():
+            look = self._looks.get(number)
+            if look is None or look.epoch != epoch:
+                self._looks[number] = _Look(epoch, _before(number, WHEN_RESUMED_MS))
+
+    def assign(self, epochs: Mapping[int, int]) -> None:
+        """Looks through the partitions that this node has just got: their queues may have been resumed before."""
+        new = {number: epoch for number, epoch in epochs.items() if self._epochs.get(number) != epoch}
+        self._epochs = dict(epochs)
+        self._looks = {number: look for number, look in self._looks.items() if number in epochs}
+        self.look_through(new)
+
+    def loads(self) -> Iterator[LoadDue]:
+        for number, look in self._looks.items():
+            if not look.loading:
+                look.loading = True
+                paused_ms = next((due_ms for due_ms in self._paused if due_ms > look.after.due_ms), _END_MS)
+                yield LoadDue(number, look.epoch, paused_ms - 1, look.after, PAGE_ROWS)
+
+    def loaded(self, load: LoadDue, rows: Sequence[Delayed]) -> Sequence[Delayed]:
+        """Returns those of the rows that may run now."""
+        look = self._looks.get(load.partition)
+        if look is None or look.epoch != load.epoch:
+            return ()
+        look.loading = False
+        if look.anew:
+            look.anew = False
+            return ()
+        if len(rows) == load.limit:
+            last = rows[-1]
+            is_of_value = waits_for_value(last.due_ms)
+            look.after = (
+                _before(last.partition, shelf_of(last.due_ms) + SHELF_NUMBERS) if is_of_value else last
+            )
+        elif load.until_ms < _END_MS - 1:
+            # Skip the paused queue. Its rows have two due times, with and without ``may_have_run``.
+            look.after = _before(load.partition, load.until_ms + 3)
+        else:
+            del self._looks[load.partition]
+        firsts = {shelf_of(row.due_ms): None for row in rows if waits_for_value(row.due_ms)}
+        self.shelves += [(load.partition, first) for first in firsts]
+        return [row for row in rows if not waits_for_value(row.due_ms)] if firsts else rows
+
+
+def is_look(load: LoadDue) -> bool:
+    return load.until_ms > WHEN_RESUMED_MS
+
+
+def _before(partition: int, due_ms: int) -> Delayed:
+    """Returns a cursor before all rows of this due time."""
+    return Delayed(due_ms - 1, partition, OFFSET_MAX)

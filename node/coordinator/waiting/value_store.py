@@ -1,0 +1,179 @@
+"""Reads the lines of values (value_lines.py) from the store of delayed tasks (pure).
+
+The rows of a line have a number that stands for its value in place of a due time (``when_admitted`` in
+oncekeeper/log/delay_port.py). So the store returns them by their offsets, which is the order of the line.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.delay_port import (
+    Delayed,
+    DelayReads,
+    LogPosition,
+    Reservation,
+    fetch_page,
+    has_no_time,
+    waits_for_tasks,
+    waits_for_value,
+)
+from oncekeeper.log.port import Fetched, Undecodable
+from oncekeeper.node.coordinator.waiting.due_queue import OFFSET_MAX, part_of
+
+ALL: Final = OFFSET_MAX
+"""An offset behind all tasks."""
+_due_of, _offset_of = attrgetter("due_ms"), attrgetter("offset")
+
+
+class LineWanted(msgspec.Struct, frozen=True, gc=False):
+    number: int
+    offset: int  # of the first task that is wanted
+    tasks_max: int
+    end: int = 0  # of the tasks in memory
+    is_swept: bool = False
+    """Whether the lines with the next numbers are wanted, too."""
+
+
+class LoadLines(msgspec.Struct, frozen=True):
+    """Fetch the next tasks of these lines. Also list up to ``rows_max`` rows with the numbers in ``sweep``."""
+
+    partition: int
+    epoch: int
+    lines: tuple[LineWanted, ...]  # ascending by number
+    rows_max: int
+    sweep: tuple[int, int] | None = None  # the first number, and the last one
+    read_to: int = ALL  # how far the node has read the partition
+    until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
+    holders: tuple[tuple[TaskId, bool], ...] = ()
+    """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
+
+
+class LinesLoaded(msgspec.Struct, frozen=True):
+    load: LoadLines
+    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
+    ends: tuple[int, ...]
+    """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
+    swept: tuple[Delayed, ...]
+    reserved: dict[int, tuple[int, list[Reservation]]] = {}
+    """For each line that has reservations: an offset, and those below it."""
+    is_bare: bool = False
+    locked: tuple[Delayed, ...] = ()
+    """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
+    of its line."""
+    log_end: int = ALL
+    """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
+    holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+
+    @property
+    def has_dependents(self) -> bool:
+        return any(waits_for_tasks(each.row.due_ms) for _, some in self.reserved.values() for each in some)
+
+    @property
+    def needs_log_end(self) -> bool:
+        return any(row.offset > self.load.read_to for row, _ in self.found)
+
+
+def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:
+    stored = store.lines(load.partition, [each.number for each in load.lines])
+    listed = [each for each in load.lines if each.number in stored.with_rows and each.offset != ALL]
+    rows: list[Delayed] = []
+    ends = {each.number: ALL for each in load.lines}
+    reached = {each.number: each.end for each in load.lines}
+    for wanted, (some, end) in zip(listed, _listed(store, load, listed), strict=True):
+        some, ends[wanted.number] = _first_tasks(some, end, wanted.tasks_max)
+        reached[wanted.number] = min(max([wanted.end, *(row.end for row in some)]), ends[wanted.number])
+        rows += some
+    rows.sort(key=_offset_of)
+    found, count = fetch_page(store, rows) if rows else ([], 0)
+    for row in rows[count:]:
+        ends[row.line] = min(ends[row.line], row.offset)
+    reserved = {
+        number: (
+            end,
+            store.reservations(LogPosition(load.partition, end), number, load.until_ms) if end else [],
+        )
+        for number, end in reached.items()
+        if number in stored.with_reservations
+    }
+    swept = (
+        _rows(store, load.partition, (load.sweep[0], 0), load.sweep[1], load.rows_max) if load.sweep else ()
+    )
+    holders = [
+        row
+        for task_id, may_be_timed in load.holders
+        for row in store.find(task_id)
+        if row.partition == load.partition
+        and (waits_for_value(row.due_ms) or (may_be_timed and not has_no_time(row.due_ms)))
+    ]
+    return LinesLoaded(
+        load,
+        tuple(found),
+        tuple(ends.values()),
+        tuple(swept),
+        reserved,
+        stored.is_bare,
+        holders=tuple(store.fetch(holders) if holders else ()),
+    )
+
+
+def _rows(store: DelayReads, partition: int, first: tuple[int, int], last: int, limit: int) -> list[Delayed]:
+    """Returns the rows from a number and offset on, up to those with the number ``last``."""
+    return store.due((partition,), last, Delayed(first[0], partition, first[1] - 1), limit)
+
+
+def _listed(
+    store: DelayReads, load: LoadLines, lines: Sequence[LineWanted]
+) -> Iterator[tuple[Sequence[Delayed], int]]:
+    """Yields the next rows of each line, and the offset up to which these are all. Swept lines share a query."""
+    page: list[Delayed] = []
+    page_end = 0  # the page has all rows whose numbers are below this one
+    for wanted in lines:
+        number = wanted.number
+        if wanted.is_swept and number + 1 >= page_end:
+            last = lines[-1].number + 1
+            page = _rows(store, load.partition, (number, 0), last, load.rows_max + 1)
+            page_end = page[-1].due_ms if len(page) > load.rows_max else last + 1
+        if wanted.offset == 0 and number + 1 < page_end:
+            low, high = bisect_left(page, number, key=_due_of), bisect_left(page, number + 2, key=_due_of)
+            yield page[low:high], ALL
+        else:
+            yield _of_line(store, load.partition, wanted)
+
+
+def _of_line(store: DelayReads, partition: int, wanted: LineWanted) -> tuple[list[Delayed], int]:
+    number, offset, limit = wanted.number, wanted.offset, wanted.tasks_max + 1
+    rows = _rows(store, partition, (number, offset), number + 1, limit)
+    # The rows of tasks that may have run have the odd number, and the query above begins with the first of them.
+    even = [row for row in rows if row.due_ms == number]
+    odd = (
+        _rows(store, partition, (number + 1, offset), number + 1, limit)
+        if len(rows) == limit
+        else rows[len(even) :]
+    )
+    end = min([some[-1].end for some in (even, odd) if len(some) == limit], default=ALL)
+    rows = [row for row in (*even, *odd) if offset <= row.offset < end]
+    if offset and not any(
+        row.offset == offset for row in rows
+    ):  # the first task may be in the middle of a row
+        for row in store.standing(LogPosition(partition, offset, limit))[:1]:
+            if row.offset == offset and row.line == number:
+                rows.append(row)
+    return rows, end
+
+
+def _first_tasks(rows: Sequence[Delayed], end: int, count: int) -> tuple[list[Delayed], int]:
+    """Returns the rows of the first ``count`` tasks, and the offset up to which these are all."""
+    first: list[Delayed] = []
+    for row in sorted(rows, key=_offset_of):
+        if row.count > count:
+            return [*first, part_of(row, row.offset, count)] if count else first, row.offset + count
+        first.append(row)
+        count -= row.count
+    return first, end

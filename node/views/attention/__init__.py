@@ -1,0 +1,1 @@
+"""Finds the tasks and nodes that need a person."""

@@ -1,0 +1,167 @@
+"""Finds the tasks that wait for a task which will not be executed: it is dead or cancelled, or nobody knows it.
+
+Tasks that wait for others are in the store of delayed tasks, where the rows that wait for the same task are next
+to each other (``when_executed``). Each look continues where the last look stopped, and reads one message for each
+awaited task. In a chain only the first waiting task counts as blocked, because the others wait for a task that is
+itself still waiting.
+
+What the dependent of a flow waits for is taken from the coordinator's last walk. Such a task may also wait for
+itself, through others. To find that takes long, so each look follows only a few of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.log.delay_port import (
+    WHEN_ADMITTED_MS,
+    WHEN_EXECUTED_MS,
+    Delayed,
+    delays_of,
+    fetch_heads,
+    when_executed,
+)
+from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import LedgerAndLog
+from oncekeeper.node.coordinator.base.flow_walk import before_as_walked
+from oncekeeper.node.coordinator.waiting.dependents import look_before
+from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
+from oncekeeper.node.telemetry.stall import Stall
+from oncekeeper.node.views.task.flow_states import ends_in_circle
+from oncekeeper.node.views.task.lookup import state_in_log
+from oncekeeper.raft.ledger.commands import Outcome
+
+ROWS = 4_096
+AWAITED = 500
+"""One look reads at most ROWS rows, and checks at most AWAITED awaited tasks."""
+KNOWN_MAX = 100_000
+SCANNED = 50_000
+"""To find a task, Kafka reads all waiting tasks. On average, one look may read this many."""
+FOLLOWED = 8
+_END_MS = WHEN_ADMITTED_MS
+
+
+class _Waiting(NamedTuple):
+    """The rows with one due time."""
+
+    first: Delayed
+    batch: TaskBatch
+    tasks: int
+
+
+class BlockedTasks:
+    def __init__(self) -> None:
+        self.stalls: dict[int, Stall] = {}
+        """By the due time of the rows."""
+        self._from_ms = WHEN_EXECUTED_MS
+        self._partitions: Sequence[int] = ()
+        self._known: set[TaskId] = set()
+        """Awaited tasks that were found in the log. The ledger will tell how they end."""
+        self._credit = 0
+        self._followed: set[TaskId] = set()
+        """Awaited tasks of flows that have had their turn."""
+        self._to_follow = 0
+
+    async def look(self, node: LedgerAndLog, partitions: Sequence[int], flows: Flows) -> None:
+        if partitions != self._partitions:
+            self._partitions, self._from_ms, self.stalls = partitions, WHEN_EXECUTED_MS, {}
+        if not partitions:
+            return
+        page, next_ms = await node.with_log(lambda log: _page(log, partitions, self._from_ms))
+        self._credit = min(self._credit, 0) + SCANNED
+        found = {
+            due_ms: stall for due_ms, stall in self.stalls.items() if not self._from_ms <= due_ms < next_ms
+        }
+        self._to_follow = FOLLOWED
+        for waiting in page:
+            if (stall := await self._stall(node, waiting, flows)) is not None:
+                found[waiting.first.due_ms] = stall
+        self.stalls, self._from_ms = found, next_ms if next_ms < _END_MS else WHEN_EXECUTED_MS
+        if (self._to_follow and next_ms >= _END_MS) or len(self._followed) >= KNOWN_MAX:
+            self._followed.clear()
+
+    async def _stall(self, node: LedgerAndLog, waiting: _Waiting, flows: Flows) -> Stall | None:
+        first, batch, tasks = waiting
+        if (flow := flow_of(batch)) is None:
+            before, walked = look_before(node.ledger, batch), None
+        elif (walked := flows.state(flow)) is not None:
+            before = before_as_walked(walked, flow.if_fails, batch.ids)
+        else:
+            return self.stalls.get(first.due_ms)
+        example = _first_open(node, batch)
+        awaited = before.awaited
+        if awaited is None or example is None:
+            return None
+        state = node.ledger.describe(awaited).state
+        if state not in ("new", "unallocated"):
+            self._known.discard(awaited)
+        elif awaited not in self._known:
+            if self._credit <= 0:
+                return self.stalls.get(first.due_ms)
+            state, scanned = await node.with_log(lambda log: (state_in_log(log, awaited), _scanned(log)))
+            self._credit -= scanned
+            if state == "waiting":
+                if len(self._known) >= KNOWN_MAX:
+                    self._known.clear()
+                self._known.add(awaited)
+        if walked is not None and awaited == walked.unlisted:
+            state = "unlisted"
+        elif (
+            walked is not None and state in ("new", "waiting") and await self._is_circle(node, awaited, first)
+        ):
+            state = "circle"
+        if state not in ("dead", "cancelled", "unknown", "unlisted", "circle"):
+            return None
+        if when_executed(before.key, first.may_have_run) != first.due_ms:
+            tasks = first.count  # the other rows need not have this task before them
+        task = id_text(example)
+        return Stall(
+            state, tasks, (batch.handler,), (), task, f"Task {task} waits for task {id_text(awaited)}."
+        )
+
+    async def _is_circle(self, node: LedgerAndLog, awaited: TaskId, row: Delayed) -> bool:
+        if awaited in self._followed or not self._to_follow:
+            return (stall := self.stalls.get(row.due_ms)) is not None and stall.cause == "circle"
+        self._followed.add(awaited)
+        self._to_follow -= 1
+        return await ends_in_circle(node, awaited)
+
+
+def _first_open(node: LedgerAndLog, batch: TaskBatch) -> TaskId | None:
+    """Returns the first task that still waits. A cancel that was cut short leaves its task in the row."""
+    at = 0
+    for span in node.ledger.classify(batch.ids):
+        if span.outcome in (Outcome.NEW, Outcome.EARLY):
+            return next(iter(batch.ids.part(at, 1)))
+        at += span.count
+    return None
+
+
+def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:
+    """Returns what waits from this due time on, and the due time at which the next page begins."""
+    delays = delays_of(log)
+    if delays is None:
+        return [], _END_MS
+    rows = delays.due(partitions, _END_MS - 1, Delayed(from_ms, -1, 0), ROWS)
+    groups = [list(some) for _, some in groupby(rows, lambda row: row.due_ms)]
+    next_ms = _END_MS
+    if len(rows) == ROWS or len(groups) > AWAITED:
+        groups = groups[: min(AWAITED, len(groups) - 1) or 1]  # the last one may be incomplete
+        next_ms = groups[-1][0].due_ms + 1
+    tasks = {some[0].due_ms: sum(row.count for row in some) for some in groups}
+    found = fetch_heads(delays, [some[0] for some in groups])
+    return [
+        _Waiting(row, item.batch, tasks[row.due_ms]) for row, item in found if isinstance(item, Fetched)
+    ], next_ms
+
+
+def _scanned(log: TaskLog) -> int:
+    """Returns about how many tasks the log reads to find one."""
+    if isinstance(log, KeyedLog):
+        return 0
+    committed = log.committed()
+    return 1_000 + sum(end - committed.get(number, 0) for number, end in log.ends().items())

@@ -1,0 +1,135 @@
+"""Finds the tasks that hold back the later tasks of their value (``per``) until a person acts.
+
+    dead_first     an ordered dead letter
+    doubt_first    a suspect that waits for a ruling, and is ordered, debounced or unique="unfinished"
+    long_first     any other task that has had its place for very long, if tasks wait behind it
+
+The ledger has a place for each of them, so the tasks behind them are not read, however many they are. Each node
+reports the places of its own partitions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from functools import partial
+from itertools import islice
+
+from attrs import define, field
+
+from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.log.delay_port import Delayed, delays_of, when_admitted
+from oncekeeper.log.port import TaskLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.api import LedgerAndLog
+from oncekeeper.node.telemetry.stall import NAMES_MAX, Stall
+from oncekeeper.node.views.task.delayed_tasks import places_of
+from oncekeeper.node.views.task.lookup import message_of
+from oncekeeper.node.views.task.value_of_task import doing, value_text
+from oncekeeper.raft.ledger.ledger import Ledger
+from oncekeeper.raft.ledger.value_table import ValuePlace
+from oncekeeper.text.words import span_text
+
+LONG_STALLS = 30
+"""A place is held for very long after this many times ``stall_ms``."""
+PLACES_AT_ONCE = 2_000  # then the event loop does other work
+ASKED_MAX = 100
+"""For how many old places one look asks the store whether tasks wait behind them."""
+
+
+@define(eq=False, slots=False)
+class HeldValues:
+    _node: LedgerAndLog
+    _stall_ms: int
+    _shows_values: Callable[[], bool]
+    """False if arguments are encrypted, because the console stores these texts and sends them to other services."""
+
+    _is_awaited: dict[TaskId, bool] = field(factory=dict, init=False)
+    """For the old places: whether tasks wait behind them. The one that was asked about longest ago comes first."""
+    _examples: dict[TaskId, tuple[str, str]] = field(factory=dict, init=False)
+    """The queue and the value of the tasks that were named at the last look."""
+
+    async def look(self, partitions: Collection[int]) -> list[Stall]:
+        """Raises LogUnusable."""
+        ledger, own = self._node.ledger, frozenset(partitions)
+        found: dict[str, list[ValuePlace]] = {"dead_first": [], "doubt_first": [], "long_first": []}
+        places = list(ledger.values.places.values())
+        for at in range(0, len(places), PLACES_AT_ONCE):
+            old_ms, counts = ledger.now_ms - LONG_STALLS * self._stall_ms, ledger.counts()
+            for place in places[at : at + PLACES_AT_ONCE]:
+                if place.partition in own and (
+                    cause := _cause(ledger, place, old_ms, counts.dead + counts.held)
+                ):
+                    found[cause].append(place)
+            await asyncio.sleep(0)
+        found["long_first"] = await self._awaited(found["long_first"])
+        before, self._examples = self._examples, {}
+        return [await self._stall(cause, some, before) for cause, some in found.items() if some]
+
+    async def _awaited(self, old: list[ValuePlace]) -> list[ValuePlace]:
+        """Returns those of the places behind which tasks wait. A line that stands still is in the store."""
+        lined = {place.id: place for place in old if not place.rule.merges}
+        known = {task_id: has for task_id, has in self._is_awaited.items() if task_id in lined}
+        known = dict.fromkeys((task_id for task_id in lined if task_id not in known), False) | known
+        if asked := [lined[task_id] for task_id in islice(known, ASKED_MAX)]:
+            answers = await self._node.with_log(lambda log: [_has_followers(log, place) for place in asked])
+            for place, answer in zip(asked, answers, strict=True):
+                del known[place.id]
+                known[place.id] = answer
+        self._is_awaited = known
+        return [place for place in old if known.get(place.id, True)]
+
+    async def _stall(
+        self, cause: str, places: list[ValuePlace], before: dict[TaskId, tuple[str, str]]
+    ) -> Stall:
+        ledger, first = self._node.ledger, places[0]  # the ledger has them in the order in which it gave them
+        if (example := before.get(first.id)) is None:
+            batch = await self._node.with_log(partial(_message, first.id))
+            example = ("", "") if batch is None else (batch.queue, value_text(first.rule, batch.bodies[0]))
+        queue, value = self._examples[first.id] = example
+        value = value if value and self._shows_values() else "its value"
+        task = id_text(first.id)
+        detail = f"Task {task} holds back the later tasks for {value}"
+        if cause == "long_first":
+            since = span_text(ledger.now_ms - first.since_ms)
+            detail += f". It has been first for {since}, and {doing(ledger, ledger.describe(first.id))}"
+        handlers = tuple(sorted({place.handler for place in places})[:NAMES_MAX])
+        return Stall(cause, len(places), handlers, (queue,) if queue else (), task, detail)
+
+
+def _cause(ledger: Ledger, place: ValuePlace, old_ms: int, for_people: int) -> str:
+    """Returns "" if the task is in nobody's way. ``for_people``: how many dead letters and held suspects there
+    are."""
+    rule = place.rule
+    if rule.unique and place.merge and not place.was_claimed:
+        # If the log has lost the task, it never starts, and takes all later submits with it.
+        return "long_first" if place.since_ms < old_ms and not ledger.values.wait_ms(place) else ""
+    if rule.merges and not (place.was_claimed and (rule.takes_turns or rule.at_once)):
+        return ""  # it has not started, or later submits have a run of their own
+    if for_people and place.was_claimed and not place.is_running:
+        now = ledger.describe(place.id)
+        if now.state == "dead" or now.held_by:
+            return "dead_first" if now.state == "dead" else "doubt_first" if rule.takes_turns else ""
+    if place.since_ms >= old_ms:
+        return ""
+    if not rule.merges:
+        return "long_first" if rule.at_once else ""
+    if place.is_open:
+        return "long_first" if place.merge else ""
+    has_follower = (place.is_running or rule.takes_turns) and ledger.values.open_place(place.key)
+    # The time of a debounced task counts from the first submit of its burst.
+    return "long_first" if has_follower and place.since_ms + rule.debounce_max_ms < old_ms else ""
+
+
+def _has_followers(log: TaskLog, place: ValuePlace) -> bool:
+    if (delays := delays_of(log)) is None:
+        return True
+    number = when_admitted(place.key)
+    rows = delays.due([place.partition], number + 1, Delayed(number, -1, 0), 2)
+    return any((row.offset, row.count) != (place.offset, 1) for row in rows)
+
+
+def _message(task_id: TaskId, log: TaskLog) -> TaskBatch | None:
+    if (parked := message_of(log.find_parked(ids_of([task_id])))) is not None:
+        return parked
+    return next((place.batch for place in places_of(log, task_id)), None)

@@ -1,0 +1,371 @@
+"""Finds the tasks that will not move without a person. Each node looks at its own partitions, at intervals.
+
+The rule is the same for every cause, also for one that nobody has thought of: **tasks are stuck if they are due,
+have not moved for ``stall_ms``, and no look in that time found them waiting for something that ends by itself, or
+that a person has ordered.** These good reasons to wait are:
+
+    a time              a delay, a retry, the window of a rate, the time that evidence may take
+    a task that runs    it has the worker, the place under a limit, or the claim; its time to run will end, or it is
+                        reported itself if it has none (node/pools/run_times.py)
+    a person's order    the queue is paused, or no node serves it; people are told of both separately
+
+So a backlog is not stuck, however long it is. Tasks without any remote worker are stuck, too, but only after
+``stall_ms``: an autoscaler may be starting the first one.
+
+Tasks that wait for the same thing are a *group*. The watch keeps one task of each group as its *witness*. The
+group has moved if the witness has left it. So the watch adds no cost to running a task, and a look passes once
+over the slices in memory. Of the tasks that are not in memory, it reads only the first ones, and only where the
+log has not moved.
+
+Tasks that wait for other tasks are in blocked.py, and those that wait behind a task of their value in
+held_values.py. The watch only reads: a bug here cannot run or lose a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import msgspec
+from attrs import Factory, define, field
+
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
+from oncekeeper.log.port import Fetched, TaskLog
+from oncekeeper.message.value_keys import value_keys
+from oncekeeper.node.api import LedgerAndLog
+from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, PartitionView
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.coordinator import Coordinator
+from oncekeeper.node.pools.events import AtWork, Frozen
+from oncekeeper.node.telemetry.metrics import NodeCounts
+from oncekeeper.node.telemetry.stall import OF_VALUES, Stall, by_cause
+from oncekeeper.node.views.attention.blocked import BlockedTasks
+from oncekeeper.node.views.attention.held_values import HeldValues
+from oncekeeper.node.views.task.limits_of_task import limit_in_the_way
+from oncekeeper.raft.ledger.value_table import VALUES_SINCE
+from oncekeeper.sql.outbox_look import OutboxLook
+from oncekeeper.text.words import span_text
+from oncekeeper.worker.messages import ttr_text
+
+_log = logging.getLogger("oncekeeper.node")
+
+LOOKS = 12
+"""How many looks there are in ``stall_ms``."""
+OUTBOX_S = 5.0
+DUE_ROWS = 100
+IN_LINE_MAX = 200
+"""Of the slices of one handler that wait for their values, a look checks this many."""
+LINES_AT_ONCE = 256  # then the event loop does other work
+BYTES_MAX = 1 << 20
+CROWDED = CoordinatorSettings(node="").ready_max // 4
+"""With this many tasks in memory, a node may read no more until they have run."""
+
+_ENDS_BY_ITSELF = frozenset(
+    {SliceState.TIMED, SliceState.HELD, SliceState.IN_DOUBT, SliceState.BLOCKED, SliceState.PASSED}
+)
+_CAUSES = {
+    SliceState.READY: "start",
+    SliceState.RUNNING: "worker",
+    SliceState.ELSEWHERE: "elsewhere",
+}
+"""The cause of a stall in each state. In all other states it is "step"."""
+
+_NEEDS_A_WORKER = frozenset({SliceState.READY, SliceState.ELSEWHERE, SliceState.IN_DOUBT})
+
+_Line = tuple[str, str]
+"""A queue and a handler."""
+
+
+class _Group(NamedTuple):
+    name: Hashable
+    witness: Hashable
+    stall: Stall
+    """What people are told if it does not move."""
+
+
+@define(eq=False, slots=False)
+class StallWatch:
+    _node: LedgerAndLog
+    _coordinator: Coordinator
+    _counts: NodeCounts
+    _at_work: Callable[[], AtWork]
+    _stall_ms: int
+    _look_at_outbox: Callable[[float], Awaitable[OutboxLook | None]] | None = None
+    _lacks_worker: Callable[[str, str], str] = lambda queue, handler: ""
+    """As ``NodeApi.lacks_worker``."""
+    _shows_values: Callable[[], bool] = lambda: False
+    """As in ``HeldValues``."""
+
+    stalls: tuple[Stall, ...] = field(default=(), init=False)
+    """What the last look has found."""
+    _standing: dict[Hashable, tuple[Hashable, int]] = field(factory=dict, init=False)
+    """For each group: its witness, and since when that task has been the witness."""
+    _stuck_groups: dict[Hashable, Stall] = field(factory=dict, init=False)
+    _attempts: Counter[_Line] = field(factory=Counter, init=False)
+    _places: frozenset[tuple[int, int] | Delayed] = field(default=frozenset(), init=False)
+    """Where the first tasks in the log were at the last look."""
+    _blocked: BlockedTasks = field(factory=BlockedTasks, init=False)
+    _held: HeldValues = field(
+        default=Factory(
+            lambda self: HeldValues(self._node, self._stall_ms, self._shows_values), takes_self=True
+        ),
+        init=False,
+    )
+
+    async def run(self, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
+        while True:
+            await asyncio.sleep(self._stall_ms / LOOKS / 1000)
+            try:
+                await self.look(now_ms(), wall_ms())
+            except Exception:  # noqa: BLE001 - it is logged; the node works without this look, and there is a next
+                _log.exception("the look for tasks that are stuck has failed")
+
+    async def look(self, now_ms: int, wall_ms: int) -> None:
+        """``now_ms``: by the clock that the coordinator has (``Clock.lease_ms``)."""
+        outbox = await self._look_at_outbox(OUTBOX_S) if self._look_at_outbox is not None else None
+        groups = list(_of_outbox(outbox)) if outbox is not None else []
+        views = self._coordinator.partition_views()
+        try:
+            firsts = await self._node.with_log(lambda log: self._first_tasks(log, views, wall_ms))
+            await self._blocked.look(self._node, [view.partition for view in views], self._coordinator.flows)
+            held = await self._held.look([view.partition for view in views])
+        except LogUnusable as error:  # then all else waits for the log, too
+            groups.append(_Group("log", None, Stall("log", 0, detail=str(error))))
+        else:
+            groups += (_Group(key, None, stall) for key, stall in self._blocked.stalls.items())
+            groups += (_Group(stall.cause, stall.task, stall) for stall in held)
+            in_lines = await self._in_lines(firsts)
+            if self._coordinator.session:
+                groups += self._of_tasks(firsts, in_lines, now_ms)
+        self.stalls = tuple(self._stuck(groups, now_ms))
+
+    def stall_of(self, task_id: TaskId) -> Stall | None:
+        """Returns the stall that a task belongs to, if it is in memory here or is named as an example."""
+        if not self._stuck_groups:
+            return None
+        for process in self._at_work().frozen:
+            if task_id in process.tasks and (stall := self._stuck_groups.get(_frozen_name(process))):
+                return stall
+        piece = next((piece for piece in self._coordinator.in_hand() if piece.holds(task_id)), None)
+        stalls = (stall for stall in self._stuck_groups.values() if stall.cause not in _NOT_OF_EXAMPLE)
+        named = (stall for stall in stalls if stall.task == id_text(task_id))
+        return next(named, None) or (self._stuck_groups.get(_name_of(piece)) if piece is not None else None)
+
+    def _stuck(self, groups: Iterable[_Group], now_ms: int) -> Iterable[Stall]:
+        before, self._standing = self._standing, {}
+        self._stuck_groups = {}
+        for name, witness, stall in groups:
+            known = before.get(name)
+            _, since_ms = self._standing[name] = known if known and known[0] == witness else (witness, now_ms)
+            if stall.cause in _AT_ONCE or now_ms - since_ms >= self._stall_ms:
+                self._stuck_groups[name] = msgspec.structs.replace(stall, for_ms=now_ms - since_ms)
+        return by_cause(self._stuck_groups.values())
+
+    # --- tasks in memory --------------------------------------------------------------------------------------
+
+    async def _in_lines(self, firsts: Sequence[TaskSlice]) -> list[TaskSlice]:
+        """Returns some slices of each handler that wait in lines, and one within each of ``firsts``."""
+        lines, found, counts = self._coordinator.value_lines(), [], Counter[_Line]()
+        by_partition: dict[int, list[TaskSlice]] = {}
+        for first in firsts:
+            by_partition.setdefault(first.partition, []).append(first)
+        for at, line in enumerate(lines, 1):
+            near = by_partition.get(line.partition, [])
+            for entry in line.entries:
+                piece = entry.piece
+                counts[name := (piece.batch.queue, piece.batch.handler)] += 1
+                if counts[name] <= IN_LINE_MAX or (near and _overlaps(piece, near)):
+                    found.append(piece)
+                    near[:] = [first for first in near if not _overlaps(first, (piece,))]
+            if not at % LINES_AT_ONCE:
+                await asyncio.sleep(0)
+        return [piece for piece in found if piece.state is SliceState.IN_LINE]
+
+    def _of_tasks(
+        self, firsts: Sequence[TaskSlice], in_lines: Sequence[TaskSlice], now_ms: int
+    ) -> Iterator[_Group]:
+        pieces = list(dict.fromkeys((*self._coordinator.outside_of_lines(), *in_lines)))
+        alike: dict[tuple[str, str, SliceState], list[TaskSlice]] = {}
+        for piece in pieces:
+            alike.setdefault(_name_of(piece), []).append(piece)
+        at_work, moved = self._at_work(), self._moved()
+        for handler, ids in at_work.overdue.items():
+            yield _Group(
+                ("overdue", handler), ids[0], Stall("overdue", len(ids), (handler,), (), id_text(ids[0]))
+            )
+        yield from _of_run_times(at_work)
+        for (queue, handler, state), some in alike.items():
+            if state is SliceState.IN_LINE:
+                some = [piece for piece in some[:IN_LINE_MAX] if self._could_get_place(piece)]
+                is_well = not some or self._is_stopped(queue) or (self._counts.queue(queue), handler) in moved
+            elif state in _NEEDS_A_WORKER and self._lacks_worker(queue, handler):
+                is_well = state is not SliceState.IN_DOUBT and self._is_stopped(queue)
+            elif state is SliceState.RUNNING:
+                is_well = handler in at_work.handlers or handler in at_work.overdue
+            elif state is SliceState.READY:
+                is_well = (self._counts.queue(queue), handler) in moved or self._may_wait(some[0], now_ms)
+            else:
+                is_well = state in _ENDS_BY_ITSELF or self._is_stopped(queue)
+            if not is_well:
+                yield self._group((queue, handler, state), some, state)
+        yield from self._of_log(firsts, pieces)
+
+    def _moved(self) -> set[_Line]:
+        """Returns each pair of queue and handler that has had a task end on this node since the last look."""
+        attempts = Counter[_Line]()
+        for (queue, handler, _), count in self._counts.attempts.items():
+            attempts[queue, handler] += count
+        before, self._attempts = self._attempts, attempts
+        return set(attempts - before)
+
+    def _may_wait(self, piece: TaskSlice, now_ms: int) -> bool:
+        """Whether a task that could be claimed waits for a limit or for a worker, or shall not start."""
+        queue, handler, ledger = piece.batch.queue, piece.batch.handler, self._node.ledger
+        if self._is_stopped(queue) or limit_in_the_way(ledger, queue, handler):
+            return True
+        if self._coordinator.has_busy_worker(queue, handler):
+            return True
+        lane = self._coordinator.lanes.of(piece)
+        if not lane.by_queue or handler not in self._coordinator.lanes.handlers:
+            return bool(lane.by_queue)
+        reserved = sum(limit.reserved for limit in ledger.limits.by_scope.values())
+        return lane.room(handler, False, now_ms, reserved) <= 0
+
+    def _could_get_place(self, piece: TaskSlice) -> bool:
+        """Whether the task's value has a free place, and no task of its handler waits with one."""
+        values, handler = self._node.ledger.values, piece.batch.handler
+        rule = self._coordinator.lanes.rule_of(piece)
+        if rule is None or values.unclaimed.get((piece.partition, handler)):
+            return False
+        return bool(values.free(value_keys(rule, handler, piece.bodies[:1])[0], rule))
+
+    def _is_stopped(self, queue: str) -> bool:
+        return self._node.ledger.paused(queue) or queue in self._coordinator.unserved_queues
+
+    def _group(self, name: Hashable, pieces: Sequence[TaskSlice], state: SliceState) -> _Group:
+        known = self._standing.get(name, (None,))[0]
+        piece = next((each for each in pieces if (each.partition, each.offset) == known), pieces[0])
+        batch, cause = piece.batch, _CAUSES.get(state, "step")
+        info = self._coordinator.lanes.info(piece)
+        if cause in ("start", "worker") and info is not None and info.kind == "pulled":
+            cause = "program"
+        tasks, first = sum(each.count for each in pieces), id_text(next(iter(piece.ids)))
+        detail = f"It {state.value}." if cause == "step" else ""
+        if state is SliceState.IN_LINE and self._node.ledger.version < VALUES_SINCE:
+            detail = "Rules for values need a finished upgrade: `oncekeeper cluster upgrade --finish`"
+        if state in _NEEDS_A_WORKER and (lack := self._lacks_worker(batch.queue, batch.handler)):
+            cause, detail = "no_check" if state is SliceState.IN_DOUBT else "no_worker", lack
+        stall = Stall(cause, tasks, (batch.handler,), (batch.queue,), first, detail)
+        return _Group(name, (piece.partition, piece.offset), stall)
+
+    # --- tasks in the log -------------------------------------------------------------------------------------
+
+    def _first_tasks(self, log: TaskLog, views: Sequence[PartitionView], wall_ms: int) -> list[TaskSlice]:
+        """Returns the tasks that are still the first ones, as at the last look: of each partition the first that is
+        not settled and the first that is not read, and the first that are due in the store.
+
+        Runs in the log's thread."""
+        ends, delays = log.ends(), delays_of(log)
+        places = {(view.partition, view.position) for view in views if view.waiting}
+        places |= {
+            (view.partition, view.frontier) for view in views if ends.get(view.partition, 0) > view.frontier
+        }
+        numbers = [view.partition for view in views]
+        rows = delays.due(numbers, wall_ms, None, DUE_ROWS) if delays is not None and numbers else []
+        before, self._places = self._places, frozenset((*places, *rows))
+        found = [item for place in sorted(places & before) for item in log.read(*place, 1, BYTES_MAX)[:1]]
+        if delays is not None:
+            found += (item for _, item in fetch_heads(delays, [row for row in rows if row in before]))
+        return [
+            TaskSlice(item.partition, 0, item.base, item.batch.without_bodies(), 0, len(item.batch))
+            for item in found
+            if isinstance(item, Fetched)
+        ]
+
+    def _of_log(self, firsts: Sequence[TaskSlice], pieces: Sequence[TaskSlice]) -> Iterator[_Group]:
+        """Yields groups for tasks that stay in the log without a good reason. They may stay while tasks of the
+        same queue and handler wait in memory, or while the memory is full. ``_of_tasks`` judges the tasks in
+        memory."""
+        if not firsts:
+            return
+        ledger = self._node.ledger
+        lines, by_partition = Counter[_Line](), dict[int, list[TaskSlice]]()
+        for piece in pieces:
+            by_partition.setdefault(piece.partition, []).append(piece)
+            if piece.state in (SliceState.READY, SliceState.STORING, SliceState.FORWARDING):
+                lines[piece.batch.queue, piece.batch.handler] += piece.count
+        if sum(count for line, count in lines.items() if not ledger.limits.of(*line)) >= CROWDED:
+            return
+        for first in firsts:
+            line = first.batch.queue, first.batch.handler
+            if line in lines or self._is_stopped(line[0]) or limit_in_the_way(ledger, *line):
+                continue
+            if not _overlaps(first, by_partition.get(first.partition, ())):
+                yield self._group((first.partition, first.offset), [first], SliceState.READY)
+
+
+_AT_ONCE = frozenset({"cancelled", "circle", "dead", "refused", "ttr", "unlisted"}) | OF_VALUES
+"""These causes are reported at once, because waiting cannot end them."""
+_NOT_OF_EXAMPLE = OF_VALUES | {"ttr"}
+"""The task that these stalls name is not stuck: it holds back others, has ended, or is tried again."""
+
+
+def _name_of(piece: TaskSlice) -> tuple[str, str, SliceState]:
+    """Returns the name of the group for tasks in memory. CLAIMING counts as READY, because a node that asks for a
+    claim again and again makes no progress."""
+    return (
+        piece.batch.queue,
+        piece.batch.handler,
+        SliceState.READY if piece.state is SliceState.CLAIMING else piece.state,
+    )
+
+
+def _overlaps(piece: TaskSlice, of_its_partition: Iterable[TaskSlice]) -> bool:
+    return any(each.offset < piece.end and piece.offset < each.end for each in of_its_partition)
+
+
+def _frozen_name(process: Frozen) -> Hashable:
+    return "frozen", process.worker, process.pid
+
+
+def _of_run_times(at_work: AtWork) -> Iterator[_Group]:
+    for process in at_work.frozen:
+        handlers = tuple(sorted({handler for handler, _ in process.suspects}))
+        task = id_text(process.suspects[0][1])
+        which = f"task {task}" if len(process.suspects) == 1 else f"one of {len(process.suspects):,} tasks"
+        of = f" of worker {process.worker}" if process.worker else ""
+        detail = (
+            f"Process {process.pid}{of} stands still, because {process.how}: {which} of {', '.join(handlers)}"
+        )
+        stall = Stall("frozen", len(process.tasks), handlers, (), task, detail)
+        yield _Group(_frozen_name(process), process.turn_ns, stall)
+    for each in at_work.lengthy:
+        task = id_text(each.task)
+        detail = f"Task {task} has been running for {span_text(each.running_ms)}"
+        if each.longest_us is not None:
+            detail += f"; the longest one before it on its node took {span_text(each.longest_us / 1000)}"
+        # The progress is the witness, because a task that reports more of it does not hang.
+        yield _Group(("lengthy", task), each.progress, Stall("lengthy", 1, (each.handler,), (), task, detail))
+    for often in at_work.often_stopped:
+        limit = ttr_text(often.ttr_ms)
+        detail = f"In the last hour, a node stopped {often.handler} {often.times:,} times at {limit}"
+        stall = Stall("ttr", often.tasks, (often.handler,), (), id_text(often.task), detail)
+        yield _Group(("ttr", often.handler), None, stall)
+
+
+def _of_outbox(found: OutboxLook) -> Iterator[_Group]:
+    if found.is_unknown:
+        yield _Group("outbox", None, Stall("outbox", 0, detail=found.trouble))
+    for rows in found.rows:
+        if rows.refused:
+            stall = Stall("refused", rows.count, detail=rows.refused)
+        elif rows.is_ours:
+            stall = Stall("outbox", rows.count, detail=found.trouble)
+        else:
+            stall = Stall("stray", rows.count, detail=f"They belong to the application {rows.app!r}.")
+        yield _Group((stall.cause, rows.app), None if rows.refused else rows.first, stall)

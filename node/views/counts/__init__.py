@@ -1,0 +1,1 @@
+"""Counts of tasks: by queue, over time, and for an autoscaler."""

@@ -1,0 +1,57 @@
+"""Counts the tasks that need a worker now, in the whole cluster. An autoscaler sizes the workers by this number.
+
+The count comes from the log and the ledger (census.py), so it does not depend on a worker, nor on other nodes. If
+there are too many tasks to read them all, the nodes add what they have in memory. The result is then a lower bound.
+
+An autoscaler that is told 0 stops all workers. So 0 is answered only if it is known to be true.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Set
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.node.api import NodeApi, Unavailable, fresh
+from oncekeeper.node.views.counts.census import Budget, take_census
+from oncekeeper.node.views.counts.queues import list_queues
+
+BUDGET = Budget(entries=20_000, bytes=32 << 20, seconds=1.0)
+
+
+class BacklogAnswer(msgspec.Struct):
+    backlog: Annotated[int, Meta(description="the sum of the next three numbers")]
+    waiting: Annotated[int, Meta(description="tasks that are due, and not paused or waiting for others")]
+    running: int
+    in_doubt: Annotated[
+        int, Meta(description="suspects of all queues that wait for no person: their checks need a worker")
+    ]
+    more: Annotated[bool, Meta(description="not all tasks were counted: the numbers are lower bounds")]
+
+
+async def count_demand(node: NodeApi, queues: Set[str]) -> BacklogAnswer:
+    """``queues``: empty means all. Raises Unavailable or LogUnusable if the number cannot be known."""
+    if not await fresh(node):
+        raise Unavailable("the backlog is not known: this node reaches no majority of the nodes")
+    committed, ends = await node.with_log(lambda log: (log.committed(), log.ends()))
+    starts = {partition: committed.get(partition, 0) for partition in ends}
+    census = await take_census(node, starts, BUDGET, only_due=True)
+    waiting, running = Counter[str](), Counter[str]()
+    for group, count in census.groups.items():
+        if group.state == "running":
+            running[group.queue] += count
+        elif group.state == "waiting" and not group.waits_for:
+            waiting[group.queue] += count
+    if not census.is_whole:
+        for row in (await list_queues(node, counts=False)).queues:
+            waiting[row.queue] = 0 if row.paused else max(waiting[row.queue], row.waiting)
+            running[row.queue] = max(running[row.queue], row.running)
+    due, busy = (sum(each[name] for name in queues or each) for each in (waiting, running))
+    counts = node.ledger.counts()
+    in_doubt = counts.suspect - counts.held
+    if not (due or busy or census.is_whole):
+        raise Unavailable("the backlog is not known: there are too many other tasks to read them all")
+    return BacklogAnswer(due + busy + in_doubt, due, busy, in_doubt, not census.is_whole)

@@ -1,0 +1,141 @@
+"""Finds the last runs of a schedule, and computes its next times.
+
+Nothing records which tasks a schedule has submitted. But a firing's id is made of the schedule's name and time, so
+the timetable gives the ids of past firings. Runs by hand, and those of an earlier timetable, have other ids. They
+are looked for among the handler's last attempts, where the message says who submitted them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated
+from urllib.parse import urlencode
+
+import msgspec
+from msgspec import Meta
+
+from oncekeeper.dedup.firing_ids import firing_id
+from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.errors import InvalidSchedule
+from oncekeeper.log.port import TaskLog
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.api import ApiError, Faults, NodeApi, faults_of, fresh
+from oncekeeper.node.views.search.search_history import of_files
+from oncekeeper.node.views.search.search_waiting import shown_state
+from oncekeeper.node.views.search.wanted_tasks import TaskRow, WantedTasks
+from oncekeeper.node.views.task.attempts import last_failure
+from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.lookup import ended_as, state_in_log, state_of
+from oncekeeper.node.views.task.texts import read_id, when
+from oncekeeper.raft.ledger.state import Overlap, Schedule
+from oncekeeper.schedules import Timing, parse
+from oncekeeper.text.words import state_name
+
+LAST = 10
+NEXT = 5
+LOOKED_AT = 50  # past times, and last attempts of the handler
+
+
+class ScheduleRun(msgspec.Struct, kw_only=True):
+    id: str
+    at: Annotated[str | None, Meta(description="the time that it was fired for")]
+    by_hand: bool
+    state: str
+    state_name: str
+    error: Annotated[str | None, Meta(description="of the last attempt that failed, unless it is executed")]
+
+
+class RunsAnswer(msgspec.Struct):
+    last: Annotated[list[ScheduleRun], Meta(description="newest first")]
+    next: Annotated[list[str], Meta(description="none while it is paused")]
+    unreachable: list[str]
+    faults: Faults
+
+
+def next_times(timing: Timing, after_ms: int) -> list[str]:
+    times: list[str] = []
+    while len(times) < NEXT and (at_ms := timing.after(after_ms)) is not None:
+        times.append(str(when(at_ms)))
+        after_ms = at_ms
+    return times
+
+
+async def runs_of(node: NodeApi, name: str) -> RunsAnswer:
+    """Raises ApiError 404 if there is no such schedule."""
+    await fresh(node)
+    known = find(node, name)
+    try:
+        timing = parse(known.timetable.when, known.timetable.zone)
+    except InvalidSchedule:
+        timing = None  # the schedule's own `error` says why
+    overlap = node.ledger.overlap(name)
+    # In a thread, because it may have to go through many times.
+    times = await asyncio.to_thread(_past_times, known, overlap, timing)
+    fired = {firing_id(name, at_ms): at_ms for at_ms in times}
+    inquiry = Inquiry(node)
+    recent = await _recent(inquiry, known.timetable.handler)
+    others = await node.with_log(partial(_submitted, name, [each for each in recent if each not in fired]))
+    candidates = {task_id: (at_ms, False) for task_id, at_ms in fired.items()} | others
+    attempts = await inquiry.attempts(list(candidates))
+    on_the_way = {firing_id(*each) for each in node.ledger.firings if each[0] == name}
+    last: list[ScheduleRun] = []
+    for task_id, (at_ms, by_hand) in sorted(candidates.items(), key=lambda each: -each[1][0]):
+        state, ran = state_of(node.ledger, task_id, in_log=task_id in on_the_way), attempts[task_id]
+        if state == "unknown":
+            state = await node.with_log(partial(state_in_log, task_id=task_id))
+        if state == "unknown" and ran:
+            state = ended_as(ran[-1])
+        if state == "unknown":
+            continue  # the schedule did not fire then, or nothing is left of the task
+        failure = last_failure(ran) if state != "executed" else None
+        shown = shown_state(node.ledger, TaskRow(id_text(task_id), state, known.timetable.queue, None))
+        last.append(
+            ScheduleRun(
+                id=id_text(task_id), at=when(at_ms), by_hand=by_hand, state=state,
+                state_name=state_name(shown), error=failure.error if failure else None,
+            )
+        )  # fmt: skip
+        if len(last) == LAST:
+            break
+    since_ms = max(known.since_ms, known.fired_ms, wall_ms())
+    coming = next_times(timing, since_ms) if timing is not None and not known.paused else []
+    return RunsAnswer(last, coming, sorted(inquiry.silent), faults_of(inquiry.silent))
+
+
+def _past_times(known: Schedule, overlap: Overlap, timing: Timing | None) -> set[int]:
+    """Returns the last times at which the schedule may have fired."""
+    if not known.fired:
+        return set()
+    # Any number of times may have been left out since the last task.
+    last_ms = overlap.task_ms or known.fired_ms
+    # LAST is added for the times of a pause, which no counter has.
+    count = min(LOOKED_AT, known.fired + known.missed + overlap.skipped + LAST)
+    return {last_ms, *(timing.overdue(0, last_ms, count)[0] if timing is not None else ())}
+
+
+async def _recent(inquiry: Inquiry, handler: str) -> list[TaskId]:
+    """Returns the handler's tasks that ran last."""
+    path = f"/v1/tasks?{urlencode({'local': 1, 'handler': handler, 'limit': LOOKED_AT})}"
+    rows, _ = await of_files(inquiry, lambda *_: path, WantedTasks(handler=handler, limit=LOOKED_AT), "")
+    return [read_id(row.id, "id") for row in rows]
+
+
+def _submitted(name: str, task_ids: Sequence[TaskId], log: TaskLog) -> dict[TaskId, tuple[int, bool]]:
+    """Returns the tasks that the schedule has submitted, each with its time and whether it was fired by hand."""
+    found: dict[TaskId, tuple[int, bool]] = {}
+    for task_id in task_ids:
+        for place in log.find(task_id)[:1]:
+            by = place.batch.submitted_by
+            if (by_hand := by.startswith(f"schedule {name}, ")) or by.startswith(f"schedule {name} for "):
+                found[task_id] = place.batch.submitted_ms, by_hand
+    return found
+
+
+def find(node: NodeApi, name: str) -> Schedule:
+    """The schedule as this node knows it. Raises ApiError 404 if there is none."""
+    known = node.ledger.schedules.get(name)
+    if known is None:
+        raise ApiError(404, f"there is no schedule {name}", "name")
+    return known

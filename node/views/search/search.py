@@ -1,0 +1,140 @@
+"""Finds tasks. The wanted state decides where this node looks for them.
+
+    waiting, delayed, running,
+    blocked                     in the store of delayed tasks, by due time, and in the log after the committed
+                                positions; the ledger tells the state of each task
+    suspect                     in the ledger
+    dead                        among the parked tasks; the ledger tells which are still dead
+    cancelled                   in all nodes' records of the ledger's decisions
+    executed, or no state       in the work histories of all nodes, or in PostgreSQL, newest first
+    any, with a cause or error  also in the histories, unless the row of a task has an error of its own
+    any, with a text or key     in all messages that the log has (search_text.py)
+
+Each source applies all filters. A filter that cannot be applied is refused, because people act on what they find.
+
+A page ends after a number of tasks looked at, not only after a number of tasks found. So a page may be short
+or empty and still have a ``next``. There are no more tasks only if ``next`` is null.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from oncekeeper.dedup.ids import id_text
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.port import PAGE_BYTES, ParkedTask
+from oncekeeper.message.envelope import decode_task
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.api import ApiError, NodeApi, faults_of
+from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.views.search.search_arguments import add_arguments
+from oncekeeper.node.views.search.search_decided import of_cancelled
+from oncekeeper.node.views.search.search_history import PagePath, of_files, of_history
+from oncekeeper.node.views.search.search_text import search_text
+from oncekeeper.node.views.search.search_waiting import of_store_and_log, shown_state
+from oncekeeper.node.views.search.suspects import find_suspects
+from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
+from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.lookup import BROUGHT_BACK
+from oncekeeper.node.views.task.texts import when
+from oncekeeper.text.words import state_name
+
+DEAD_CURSOR = "before."
+DEAD_LOOKED_AT = 500
+"""How many dead letters a filtered search looks at for one page, at least."""
+
+
+async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAnswer:
+    """Returns one page. Raises ApiError 400 for a filter that cannot be applied."""
+    if wanted.due_before and (wanted.state != "delayed" or wanted.cause or wanted.error):
+        raise ApiError(
+            400, "due_before: needs state=delayed, and takes neither error nor cause", "due_before"
+        )
+    if wanted.text or wanted.key:
+        return await search_text(node, wanted)
+    inquiry = Inquiry(node)
+    has_own_error = wanted.state in ("dead", "suspect", "blocked")
+    is_history = wanted.state in ("executed", "") or wanted.cause or (wanted.error and not has_own_error)
+    if not is_history:
+        await inquiry.catch_up()  # a search of the histories does this when it has their pages
+    if wanted.cause and wanted.state == "dead":
+        # Not from PostgreSQL, so that these tasks can be retried while it is away.
+        rows, following = await of_files(inquiry, path, wanted, wanted.after)
+    elif is_history:
+        rows, following = await of_history(inquiry, path, wanted)
+    elif wanted.state == "suspect":
+        rows, following = await _of_suspects(inquiry, wanted)
+    elif wanted.state == "dead":
+        rows, following = await _of_parked(node, wanted)
+    elif wanted.state == "cancelled":
+        rows, following = await of_cancelled(inquiry, wanted)
+    else:
+        rows, following = await of_store_and_log(inquiry, wanted)
+    for row in rows:
+        row.state_name = row.state_name or shown_state(node.ledger, row)
+    rows = [row for row in rows if wanted.shown_as in ("", row.state_name)]
+    for row in rows:
+        row.state_name = state_name(row.state_name)
+    if wanted.arguments:
+        await add_arguments(node, rows)
+    return TasksAnswer(
+        rows, following, sorted(inquiry.silent), faults_of(inquiry.silent), stale=inquiry.is_stale
+    )
+
+
+async def _of_suspects(inquiry: Inquiry, wanted: WantedTasks) -> Found:
+    found, following = await find_suspects(inquiry, wanted)
+    now_ms = wall_ms()
+    return [
+        TaskRow(
+            one.id, "suspect", one.queue, one.handler, one.attempt, one.node,
+            ended=when(now_ms - one.since_ms_ago), error=one.doubt,
+        )
+        for one in found
+    ], following  # fmt: skip
+
+
+async def _of_parked(node: NodeApi, wanted: WantedTasks) -> Found:
+    """Newest first."""
+    before = 1 << 62
+    if wanted.after:
+        if not wanted.after.startswith(DEAD_CURSOR):
+            raise NoCursor(wanted.after)
+        before = msgspec.structs.replace(wanted, after=wanted.after.removeprefix(DEAD_CURSOR)).cursor().row
+    is_filtered = wanted.queue or wanted.handler or wanted.error or wanted.since or wanted.until
+    limit = max(wanted.limit, DEAD_LOOKED_AT) if is_filtered else wanted.limit
+    page = await node.with_log(lambda log: log.parked_before("dead", before, limit))
+    rows: list[TaskRow] = []
+    for place, task in page:
+        standing = node.ledger.describe(task.id)
+        queue, handler = _names(task)
+        if (
+            _is_dead(standing.state, task)
+            and wanted.fits(queue, handler)
+            and wanted.fits_time(task.at_ms)
+            and wanted.fits_error(task.reason)
+        ):
+            if len(rows) == wanted.limit:
+                return rows, f"{DEAD_CURSOR}{place + 1}.0"
+            row = TaskRow(id_text(task.id), "dead", queue or None, handler or None)
+            row.attempt = standing.attempt if standing.state == "dead" else None
+            row.ended, row.error = when(task.at_ms), task.reason
+            rows.append(row)
+    # Compare with half of PAGE_BYTES, because the log counts the bytes of encrypted tasks, which are longer.
+    is_full = len(page) == limit or sum(len(task.message) for _, task in page) >= PAGE_BYTES // 2
+    return rows, f"{DEAD_CURSOR}{page[-1][0]}.0" if is_full else None
+
+
+def _is_dead(state: str, task: ParkedTask) -> bool:
+    """Whether a parked task is a dead letter. A revived task is not; it is parked until the leader has
+    appended it again. A task that the ledger does not know is a dead letter, because the ledger forgets dead
+    tasks."""
+    return state == "dead" or (state in ("new", "unallocated") and task.reason != BROUGHT_BACK)
+
+
+def _names(task: ParkedTask) -> tuple[str, str]:
+    try:
+        batch = decode_task(task.message)
+    except InvalidTask:
+        return "", ""  # the task was parked because it cannot be decoded
+    return batch.queue, batch.handler

@@ -1,0 +1,224 @@
+"""Goes through all stored messages, newest first, and returns the tasks that a function picks.
+
+Its *sources* are the partitions of the log and the parked tasks. On Kafka the store of delayed tasks is one, too,
+because it keeps tasks longer than their topic does. The scan always reads on in the source whose unread tasks are
+the newest. Each read takes about STEP_S of the log's thread, so the node's own work on the log gets its turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import heapq
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.errors import InvalidTask
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, delays_of, fetch_page
+from oncekeeper.log.port import Fetched, KeyedLog, ParkedTask, TaskLog
+from oncekeeper.log.sifting import Needles, has_needles, sift
+from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.node.api import LedgerAndLog
+from oncekeeper.node.history.model import NoCursor
+from oncekeeper.node.views.task.delayed_tasks import CURSOR, DelayedCursor, parse_cursor
+
+STEP_S = 0.01
+TASKS_FIRST, TASKS_MAX = 256, 65_536  # of one read
+HITS_MAX = 100  # of one read
+ROWS_MAX = 500  # of one read of parked or delayed tasks
+PARTITIONS_MAX = 64
+"""How many partitions are read side by side. Their offsets must fit into a cursor. The others follow later."""
+DELAYED = "delayed"
+_NEWEST = 1 << 62
+_Offset = Annotated[int, msgspec.Meta(ge=0, le=_NEWEST)]
+
+Pick = Callable[[TaskBatch], Iterable[int]]
+"""Returns the positions of the wanted tasks, the last one first. It runs in the log's thread."""
+
+
+class Hit(NamedTuple):
+    id: TaskId
+    batch: TaskBatch | None  # of one task; None if the message is not at hand
+    source: str = ""  # the number of a partition, a kind of parked tasks, or DELAYED
+    after: str = ""  # the place in the source from which the scan goes on
+    at_ms: int = 0
+    parked: ParkedTask | None = None
+
+
+class ScanCursor(msgspec.Struct, array_like=True):
+    places: dict[str, str]
+    """For each source that has unread tasks, where they begin."""
+    ends: dict[int, _Offset] = {}
+    """The ends of the partitions when the scan began. Later tasks do not belong to it."""
+    more_from: _Offset | None = None
+    """The first partition that is not in ``places`` yet."""
+    listed: list[str] = []
+    """Ids that the first page has listed without a scan."""
+
+    def __str__(self) -> str:
+        return "scan." + base64.urlsafe_b64encode(msgspec.json.encode(self)).decode().rstrip("=")
+
+    @classmethod
+    def parse(cls, after: str) -> ScanCursor:
+        try:
+            cursor = msgspec.json.decode(
+                base64.urlsafe_b64decode(after.removeprefix("scan.") + "=="), type=cls
+            )
+        except (ValueError, msgspec.MsgspecError):
+            raise NoCursor(after) from None
+        for source, place in cursor.places.items():
+            is_known = source in ("dead", "suspect") or source in map(str, cursor.ends)
+            if source != DELAYED and not (
+                is_known and place.isascii() and place.isdigit() and len(place) < 20
+            ):
+                raise NoCursor(after)
+        return cursor
+
+
+def first_cursor(only_dead: bool, log: TaskLog) -> ScanCursor:
+    if only_dead:
+        return ScanCursor({"dead": str(_NEWEST)})
+    places = {"dead": str(_NEWEST), "suspect": str(_NEWEST)}
+    return ScanCursor(places if isinstance(log, KeyedLog) else places | {DELAYED: ""}, more_from=0)
+
+
+class _Read(NamedTuple):
+    hits: list[Hit]
+    after: str | None  # None: the source has no more
+    at_ms: int = 0  # its unread tasks are older than this; 0: unknown
+
+
+class _Source:
+    def __init__(self, name: str, place: str) -> None:
+        self.name = name
+        self.place: str | None = place  # of the next read
+        self.hits: deque[Hit] = deque()
+        self.unread_ms = _NEWEST
+        self.tasks_max = TASKS_FIRST
+
+    @property
+    def next_ms(self) -> int:
+        return self.hits[0].at_ms if self.hits else self.unread_ms
+
+    def __lt__(self, other: _Source) -> bool:
+        return self.next_ms > other.next_ms
+
+
+class Scan:
+    """Moves ``cursor`` behind each hit that it returns."""
+
+    def __init__(self, node: LedgerAndLog, cursor: ScanCursor, needles: Needles, pick: Pick) -> None:
+        self._node, self.cursor, self._needles, self._pick = node, cursor, needles, pick
+        self._sources = [_Source(*each) for each in cursor.places.items()]  # a heap
+
+    @property
+    def is_over(self) -> bool:
+        return not self._sources and self.cursor.more_from is None
+
+    @property
+    def back_to_ms(self) -> int:
+        """All tasks that were stored after this time were looked at; 0 if there is no such time yet."""
+        is_known = self._sources and self.cursor.more_from is None and self._sources[0].next_ms < _NEWEST
+        return self._sources[0].next_ms if is_known else 0
+
+    @property
+    def has_hit(self) -> bool:
+        """Whether the next step needs no read."""
+        return bool(self._sources and self._sources[0].hits)
+
+    async def step(self) -> Hit | None:
+        """Returns the next hit, or reads once and returns None."""
+        if self.cursor.more_from is not None and not any(map(str.isdigit, self.cursor.places)):
+            await self._add_partitions(self.cursor.more_from)
+            return None
+        source, hit = self._sources[0], None
+        if source.hits:
+            hit = source.hits.popleft()
+            self.cursor.places[source.name] = hit.after
+        else:
+            read = await self._node.with_log(partial(self._read, source))
+            await asyncio.sleep(0)  # a log in memory never lets the event loop run
+            source.hits += read.hits
+            source.place, source.unread_ms = read.after, read.at_ms or source.unread_ms
+        if not source.hits:
+            if source.place is None:
+                del self.cursor.places[heapq.heappop(self._sources).name]
+                return hit
+            self.cursor.places[source.name] = source.place
+        heapq.heapreplace(self._sources, source)
+        return hit
+
+    async def _add_partitions(self, first: int) -> None:
+        ends = await self._node.with_log(lambda log: log.ends())
+        left = sorted(partition for partition, end in ends.items() if partition >= first and end)
+        self.cursor.ends = {partition: ends[partition] for partition in left[:PARTITIONS_MAX]}
+        self.cursor.more_from = left[PARTITIONS_MAX] if len(left) > PARTITIONS_MAX else None
+        for partition, end in self.cursor.ends.items():
+            self.cursor.places[str(partition)] = str(end)
+            heapq.heappush(self._sources, _Source(str(partition), str(end)))
+
+    # --- in the log's thread ----------------------------------------------------------------------------------
+
+    def _read(self, source: _Source, log: TaskLog) -> _Read:
+        assert source.place is not None
+        if source.name == DELAYED:
+            return self._read_delayed(log, source.place)
+        if not source.name.isdigit():
+            return self._read_parked(log, source.name, min(_NEWEST, int(source.place)))
+        began = time.monotonic()
+        before = min(int(source.place), self.cursor.ends[int(source.name)])
+        read = self._read_partition(log, source, before)
+        # A read of Kafka waits some time for the broker, however few tasks it asks for.
+        step_s = STEP_S if isinstance(log, KeyedLog) else 10 * STEP_S
+        factor = min(4.0, step_s / max(1e-6, time.monotonic() - began))
+        source.tasks_max = min(TASKS_MAX, max(TASKS_FIRST, int(source.tasks_max * factor)))
+        return read
+
+    def _read_partition(self, log: TaskLog, source: _Source, before: int) -> _Read:
+        sifted = sift(log, int(source.name), before, source.tasks_max, self._needles)
+        hits: list[Hit] = []
+        for item in sifted.batches:
+            batch, at_ms = item.batch.part(0, before - item.base), item.stored_ms or item.batch.submitted_ms
+            for at in self._pick(batch):
+                hits.append(_hit(batch.part(at, 1), source.name, str(item.base + at), at_ms))
+                if len(hits) == HITS_MAX:
+                    return _Read(hits, hits[-1].after, at_ms)
+        return _Read(hits, str(sifted.below) if sifted.below else None, sifted.stored_ms)
+
+    def _read_parked(self, log: TaskLog, kind: str, before: int) -> _Read:
+        page = log.parked_before(kind, before, ROWS_MAX)
+        hits = []
+        for place, task in page:
+            if has_needles(task.message, self._needles):
+                with suppress(InvalidTask):  # a task that cannot be decoded has no arguments
+                    batch = decode_task(task.message)
+                    hits += [
+                        Hit(task.id, batch, kind, str(place), task.at_ms, task) for _ in self._pick(batch)
+                    ]
+        return _Read(hits, str(page[-1][0]), page[-1][1].at_ms) if page else _Read([], None)
+
+    def _read_delayed(self, log: TaskLog, place: str) -> _Read:
+        delays, cursor = delays_of(log), parse_cursor(place and CURSOR + place)
+        rows = delays.due(delays.counts(), 2 * WHEN_RESUMED_MS, cursor.after, ROWS_MAX) if delays else []
+        if delays is None or not rows:
+            return _Read([], None)
+        found, count = fetch_page(delays, rows)
+        hits = []
+        for row, item in found:
+            for at in sorted(self._pick(item.batch)) if isinstance(item, Fetched) else ():
+                if at >= cursor.skip and isinstance(item, Fetched):
+                    after = str(cursor._replace(skip=at + 1)).removeprefix(CURSOR)
+                    hits.append(_hit(item.batch.part(at, 1), DELAYED, after, _NEWEST))
+            cursor = DelayedCursor(row, 0)
+        return _Read(hits, str(DelayedCursor(rows[count - 1], 0)).removeprefix(CURSOR))
+
+
+def _hit(task: TaskBatch, source: str, after: str, at_ms: int) -> Hit:
+    return Hit(next(iter(task.ids)), task, source, after, at_ms)

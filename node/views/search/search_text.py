@@ -1,0 +1,238 @@
+"""Searches tasks by their arguments, keys and handlers, in all states.
+
+The messages come from a scan (search_scan.py), the states from the ledger, and the attempts from all nodes. If the
+text may be an id or a key, that task is looked up directly and comes first. The ledger knows it even after the log
+has dropped its message.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
+from oncekeeper.log.delay_port import delays_of, has_no_time
+from oncekeeper.log.port import KeyedLog, TaskLog
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
+from oncekeeper.node.api import NodeApi, faults_of
+from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
+from oncekeeper.node.views.counts.census import due_ms_of
+from oncekeeper.node.views.search.search_arguments import add_arguments, message_of, show_arguments
+from oncekeeper.node.views.search.search_scan import DELAYED, Hit, Scan, ScanCursor, first_cursor
+from oncekeeper.node.views.search.search_terms import Terms
+from oncekeeper.node.views.search.search_waiting import shown_state
+from oncekeeper.node.views.search.wanted_tasks import Searched, TaskRow, TasksAnswer, WantedTasks
+from oncekeeper.node.views.task.attempts import doubt_of, last_failure
+from oncekeeper.node.views.task.before import FromLog, ask_log, blocked_by
+from oncekeeper.node.views.task.delayed_tasks import stored_due_ms
+from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.lookup import ended_as, is_dead_since, state_in_log, state_of, true_due_ms
+from oncekeeper.node.views.task.served_queues import declared_queues
+from oncekeeper.node.views.task.texts import when
+from oncekeeper.text.words import span_text, state_name
+
+PAGE_S = 0.2
+EMPTY_PAGE_S = 1.0
+"""How long a page looks for tasks: if it has found some, and if it has found none."""
+HITS_AT_ONCE = 50
+_OPEN = ("waiting", "delayed", "blocked")
+
+
+class _Stored(NamedTuple):
+    """What the log knows of a task."""
+
+    state: str  # if the ledger does not know the task
+    due_ms: int
+
+
+async def search_text(node: NodeApi, wanted: WantedTasks) -> TasksAnswer:
+    return await _TextSearch(node, wanted).page()
+
+
+class _TextSearch:
+    def __init__(self, node: NodeApi, wanted: WantedTasks) -> None:
+        self._node, self._wanted = node, wanted
+        self._terms = Terms(wanted.text, wanted.key)
+        self._rows: dict[str, TaskRow] = {}
+        self._inquiry = Inquiry(node)
+        self._keys: dict[TaskId, tuple[str, str]] = {}  # queue and key of the ids that are looked up directly
+
+    async def page(self) -> TasksAnswer:
+        node, wanted, began = self._node, self._wanted, time.monotonic()
+        await self._inquiry.catch_up()
+        if wanted.after:
+            cursor = ScanCursor.parse(wanted.after)
+        else:
+            cursor = await node.with_log(partial(first_cursor, wanted.state == "dead"))
+            await self._add(await self._named(), cursor)
+            cursor.listed = list(self._rows)
+            await add_arguments(
+                node, [row for row in self._rows.values() if not isinstance(row.arguments, str)]
+            )
+        scan = Scan(node, cursor, self._terms.needles, self._pick)
+        hits: list[Hit] = []
+        is_late, first_places = False, dict(cursor.places)
+        while len(self._rows) < wanted.limit and not scan.is_over and not is_late:
+            hit = await scan.step()
+            if hit is not None and id_text(hit.id) not in cursor.listed and self._may_fit(hit.id):
+                hits.append(hit)
+            is_late = time.monotonic() - began > (PAGE_S if self._rows or hits else EMPTY_PAGE_S)
+            is_late &= cursor.places != first_places  # each page gets further, however slow the log is
+            if is_late or scan.is_over or len(hits) == min(HITS_AT_ONCE, wanted.limit - len(self._rows)):
+                await self._add(hits, cursor)
+                hits = []
+        following = None if scan.is_over else str(cursor)
+        silent, is_stale = self._inquiry.silent, self._inquiry.is_stale
+        searched = self._searched(scan)
+        if scan.is_over and not (self._rows or wanted.after) and wanted.text.lower() != wanted.text.upper():
+            searched = Searched(None, f"{searched.summary} Only whole words match, and case matters.")
+        return TasksAnswer(
+            list(self._rows.values()), following, sorted(silent), faults_of(silent), searched, is_stale
+        )
+
+    def _searched(self, scan: Scan) -> Searched:
+        if not scan.is_over:
+            back_to = when(scan.back_to_ms)
+            reach = f"the tasks that were stored since {back_to}" if back_to else "only a part of the tasks"
+            return Searched(back_to, f"Searched {reach}.")
+        if self._wanted.state == "dead":
+            return Searched(None, "Searched all dead letters.")
+        keeps = span_text(self._node.identity.log_keep_ms)
+        return Searched(None, f"Searched the whole log. It keeps executed and cancelled tasks for {keeps}.")
+
+    def _pick(self, batch: TaskBatch) -> Iterable[int]:
+        return self._terms.positions(batch) if self._wanted.fits(batch.queue, batch.handler) else ()
+
+    def _may_fit(self, task_id: TaskId) -> bool:
+        """False saves asking the log and the other nodes."""
+        wanted, state = self._wanted.state, state_of(self._node.ledger, task_id, in_log=False)
+        return wanted in ("", state) or state == "unknown" or (wanted in _OPEN and state in _OPEN)
+
+    async def _named(self) -> list[Hit]:
+        """Returns the tasks whose id or key is the whole search."""
+        node, wanted = self._node, self._wanted
+        word = self._terms.only_word
+        key = word or ("" if wanted.text else wanted.key)
+        queues = {wanted.queue} if wanted.queue else declared_queues(node.handlers) | {"default"}
+        self._keys = {keyed_id(queue, key): (queue, key) for queue in sorted(queues) if key}
+        ids = list(self._keys)
+        with suppress(ValueError):
+            ids.insert(0, parse_id(word))
+        hits = await node.with_log(lambda log: [Hit(each, message_of(log, each)) for each in ids])
+        return [hit for hit in hits if hit.batch or state_of(node.ledger, hit.id, in_log=False) != "unknown"]
+
+    async def _add(self, hits: Sequence[Hit], cursor: ScanCursor) -> None:
+        """Adds a row for each of these tasks that passes the other filters."""
+        if not hits:
+            return
+        node = self._node
+        states = {hit.id: state_of(node.ledger, hit.id, in_log=False) for hit in hits}
+        found = await node.with_log(partial(_look_up, hits, states, cursor))
+        ids = list({hit.id for hit, _ in found})
+        attempts = await self._inquiry.attempts(ids)
+        events = await self._inquiry.events([each for each in ids if states[each] == "cancelled"])
+        from_log = await ask_log(
+            node, (hit.batch for hit, _ in found if hit.batch and states[hit.id] in ("unknown", "waiting"))
+        )
+        for hit, stored in found:
+            row = self._row(hit, stored, attempts[hit.id], events.get(hit.id, ()), from_log)
+            if row is not None and len(self._rows) < self._wanted.limit:
+                self._rows.setdefault(row.id, row)
+
+    def _row(
+        self,
+        hit: Hit,
+        stored: _Stored,
+        attempts: Sequence[Attempt],
+        events: Sequence[RecordedEvent],
+        from_log: FromLog,
+    ) -> TaskRow | None:
+        ledger, wanted, batch = self._node.ledger, self._wanted, hit.batch
+        row = TaskRow(id_text(hit.id), state_of(ledger, hit.id, in_log=False))
+        row.queue, row.key = self._keys.get(hit.id, (None, None))
+        at_ms = due_ms = 0
+        if batch is not None:
+            row.queue, row.handler, at_ms = batch.queue, batch.handler, batch.submitted_ms
+            row.submitted = when(at_ms)
+            show_arguments(row, batch)
+        if row.state == "unknown":
+            row.state = ended_as(attempts[-1]) if stored.state == "unknown" and attempts else stored.state
+        if attempts:
+            last = attempts[-1]
+            row.queue, row.handler = row.queue or last.queue or None, row.handler or last.handler or None
+            row.attempt, row.node, at_ms = last.attempt or None, last.node or None, last.ended_ms
+            row.started, row.ended = when(last.started_ms), when(last.ended_ms)
+        if row.state != "executed" and (failure := last_failure(attempts)):
+            row.error = failure.error
+        standing, blocked = ledger.describe(hit.id), ""
+        if row.state in _OPEN:
+            due_ms = stored.due_ms or (due_ms_of(batch, None) if batch else 0)
+            due_ms = true_due_ms(ledger, hit.id, 0 if has_no_time(due_ms) else due_ms)
+            row.state, row.due = "delayed" if due_ms > wall_ms() else row.state, when(due_ms)
+            blocked = blocked_by(ledger, batch, from_log) if batch and row.state == "waiting" else ""
+        elif row.state == "running":
+            row.attempt, row.node, row.started, row.ended = standing.attempt, standing.node, None, None
+        elif row.state == "cancelled":
+            at_ms = max((each.at_ms for each in events if each.kind is EventKind.CANCELLED), default=at_ms)
+            row.ended = when(at_ms)
+        reason = hit.parked.reason if hit.parked and row.state == "dead" else ""
+        own_error = blocked or doubt_of(standing, attempts) or reason
+        row.error = own_error or row.error
+        shown = "blocked" if blocked else shown_state(ledger, row)
+        row.state_name = state_name(shown)
+        fits = (
+            wanted.state in ("", row.state, shown)
+            and wanted.shown_as in ("", shown)
+            and wanted.fits(row.queue or "", row.handler or "")
+            and wanted.fits_time(at_ms)
+            and not (wanted.due_before and due_ms > wanted.due_before)
+            and self._fits_failure(hit.id, own_error, attempts)
+        )
+        return row if fits else None
+
+    def _fits_failure(self, task_id: TaskId, own_error: str, attempts: Sequence[Attempt]) -> bool:
+        wanted = self._wanted
+        if not wanted.cause and wanted.fits_error(own_error):
+            return True
+        if wanted.state == "dead":  # a task that was retried may have failed again, for another cause
+            attempts = [each for each in attempts if is_dead_since(self._node.ledger, task_id, each.fence)]
+        matches = TaskFilter((), "", "", 0, 0, wanted.error, wanted.cause).matches
+        return any(matches(each) for each in attempts if each.ending is not Ending.DONE)
+
+
+def _look_up(
+    hits: Sequence[Hit], states: dict[TaskId, str], cursor: ScanCursor, log: TaskLog
+) -> list[tuple[Hit, _Stored]]:
+    """Leaves out the hits that are listed at another place. Runs in the log's thread."""
+    found, committed = [], log.committed() if "unknown" in states.values() else {}
+    for hit in hits:
+        if _is_copy(log, hit, cursor):
+            continue
+        state = states[hit.id]
+        due_ms = stored_due_ms(log, hit.id) if state in ("unknown", *_OPEN) else 0
+        if state == "unknown":
+            if due_ms or (hit.source.isdigit() and int(hit.after) >= committed.get(int(hit.source), 0)):
+                state = "waiting"
+            else:
+                state = state_in_log(log, hit.id)
+        found.append((hit, _Stored(state, due_ms)))
+    return found
+
+
+def _is_copy(log: TaskLog, hit: Hit, cursor: ScanCursor) -> bool:
+    """A retry stores a task again, and a dead letter is also parked. Kafka cannot find the other copies, so there a
+    task may be on two pages."""
+    if not hit.source or hit.source == DELAYED:
+        return False
+    if not isinstance(log, KeyedLog):
+        delays = delays_of(log)
+        return hit.parked is None and delays is not None and bool(delays.having_rows([hit.id]))
+    if not cursor.ends:
+        return False  # the partitions are not searched
+    places = [(each.partition, each.offset) for each in log.find(hit.id)]
+    scanned = [place for place in places if place[1] < cursor.ends.get(place[0], place[1] + 1)]
+    return bool(scanned) and (hit.parked is not None or min(scanned) != (int(hit.source), int(hit.after)))

@@ -1,0 +1,1 @@
+"""One task: its state, its attempts, its result, and why it waits."""

@@ -1,0 +1,269 @@
+"""The short answer to "why?" about a task, in at most four lines (pure).
+
+The first line names the state. The next ones give the cause, and the last one says what a person can do. The lines
+use no words of the protocol: those are in the story (node/views/task/why.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from oncekeeper.dedup.ids import id_text
+from oncekeeper.node.coordinator.base.slices import SliceState
+from oncekeeper.node.coordinator.claimer import EXPIRED
+from oncekeeper.node.history.model import Attempt, Ending, EventKind
+from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check
+from oncekeeper.node.views.task.why import STUCK, because, by_whom, first_line, out_of_reach, waits_for
+from oncekeeper.text.cutting import cut_bytes
+from oncekeeper.text.words import begun, counted, in_state, is_worker, named, span_text, with_and
+
+RESULT_BYTES_MAX = 200
+_LOST = {
+    "lapsed": "{} was lost, or cut off from the others, while it had the task.",
+    "replaced": "{} was restarted while it had the task.",
+    "left": "{} stopped while it had the task.",
+}
+_START = "It waits for `oncekeeper worker`; to see the workers: oncekeeper workers"
+_DECIDES = {
+    "check": "The handler's check will decide whether it runs again.",
+    "rerun": 'It will run again, because the handler has on_doubt="rerun".',
+    "skip": 'It will not run again, because the handler has on_doubt="skip".',
+    "hold": "If the node cannot tell how it ended, a person has to decide.",
+}
+_DECIDED_BY = {
+    "testimony": "the node's records",
+    "check": "the handler's check",
+    "answer": "a late answer",
+    "policy:skip": 'on_doubt="skip"',
+    "restore": "the recovery of the cluster",
+}
+
+
+def shown_state(facts: Facts) -> str:
+    """Returns the state as people see it, with "paused", "blocked" and "retrying" as states of their own."""
+    facts = facts.lead or facts
+    if facts.state == "delayed" and facts.standing.why == "retry":
+        return "retrying"
+    # As in lists and counts, only the task right behind the failed one is blocked. Later ones are waiting.
+    before = facts.before.state if facts.state == "waiting" and facts.before is not None else ""
+    if before in ("dead", "cancelled", "closed", "expired", "forgotten", "unlisted"):
+        return "blocked"
+    return "paused" if facts.state == "waiting" and facts.queue_paused else facts.state
+
+
+def summary(facts: Facts) -> list[str]:
+    if facts.lead is not None:
+        handler = f" ({name})" if (name := facts.handler or facts.lead.handler) else ""
+        merged = f"Task {id_text(facts.id)}{handler} was merged into task {id_text(facts.lead.id)}."
+        first, *rest = summary(facts.lead)
+        return [f"{merged} {first}", *rest]
+    match facts.state:
+        case "executed":
+            more, *lines = _executed(facts)
+        case "running":
+            more, *lines = _running(facts)
+        case "suspect":
+            more, *lines = _in_doubt(facts)
+        case "dead":
+            more, *lines = _dead(facts)
+        case "cancelled":
+            more, *lines = _cancelled(facts)
+        case "waiting" | "delayed":
+            more, *lines = _waiting(facts)
+        case _:
+            more, lines = "", ["Its message is no longer kept, and no node knows how it ended."]
+    handler = facts.handler or next((attempt.handler for attempt in facts.attempts), "")
+    name = f"Task {id_text(facts.id)}{f' ({handler})' if handler else ''}"
+    lines = [f"{name} is {in_state(shown_state(facts))}{more}.", *filter(None, lines)][:3]
+    if facts.stale:
+        lines.append("Most nodes are out of reach, so this may be out of date: oncekeeper attention")
+    elif facts.faults:
+        lines.append(
+            f"{with_and(list(facts.faults))} answered with an error, so something may be missing here."
+        )
+    elif facts.unreachable:
+        lines.append(f"{with_and(facts.unreachable)} did not answer, so something may be missing here.")
+    elif facts.value is not None and facts.value.holds:
+        lines.insert(1, facts.value.holds)
+    return lines
+
+
+# Each function below yields the end of the first line, and then two lines at most. Empty lines are left out.
+
+
+def _executed(facts: Facts) -> Iterator[str]:
+    ruling = next(
+        (e for e in reversed(facts.events) if e.kind is EventKind.RESOLVED and e.what == "executed"), None
+    )
+    done = _last(facts, Ending.DONE) or _last(facts, Ending.LAPSED)
+    if done is None or (done.ending is Ending.LAPSED and done.error):
+        yield ""
+        if ruling is None:
+            yield "No node has a record of the run, so its result is not known."
+            return
+        who = _DECIDED_BY.get(ruling.by) or ruling.by.removeprefix("human:")
+        if ruling.by == "testimony" and any(is_worker(each.node) for each in facts.events[-2:]):
+            who = "the worker's records"
+        reason = f": {first_line(ruling.reason)}" if ruling.reason and ruling.by.startswith("human:") else ""
+        yield f"It was in doubt, and {who} decided{_ago(facts, ruling.at_ms)} that it counts as executed{reason}."
+        return
+    took = (
+        f", and took {span_text(done.ended_ms - done.started_ms)}"
+        if done.started_ms and done.ended_ms
+        else ""
+    )
+    yield f": it ended{_ago(facts, done.ended_ms)} on {named(done.node)}{took}"
+    if done.results and done.results[0] != b"null":
+        yield f"It returned {cut_bytes(done.results[0], RESULT_BYTES_MAX)}"
+    yield f"Note: {first_line(done.error)}." if done.error else _failure(facts)
+
+
+def _running(facts: Facts) -> Iterator[str]:
+    now = facts.standing
+    yield (f" on {named(now.node)}" if now.node else "") + (f", in attempt {now.attempt}" * (now.attempt > 1))
+    if (progress := facts.progress) is not None:
+        total = f" of {progress.total:,.10g}" if progress.total else ""
+        note = f": {first_line(progress.note)}" if progress.note else ""
+        yield f"Its progress is {progress.done:,.10g}{total}{note}."
+    if facts.doubt_in_ms:
+        yield out_of_reach(facts)
+    elif stuck := _stuck(facts):
+        yield stuck
+    elif facts.is_pulled:
+        yield "A program has pulled it."
+    else:
+        yield _failure(facts)
+
+
+def _in_doubt(facts: Facts) -> Iterator[str]:
+    now = facts.standing
+    yield ": it may or may not have taken effect"
+    lost = _last(facts, Ending.DOUBT)
+    first, last = facts.recovery
+    if any(each.kind is EventKind.SUSPECTED and first < each.index <= last for each in facts.events[-3:]):
+        cause = "The cluster was restored, and does not know whether the task ran before that."
+    elif lost is not None and lost.fence == now.fence and lost.error:
+        cause = f"Attempt {lost.attempt} on {named(lost.node)} has no clear end: {first_line(lost.error)}."
+    else:
+        cause = begun(_LOST.get(now.why, "Its attempt on {} has no clear end.").format(named(now.node)))
+    if not now.held_by:
+        yield cause
+        if lacks_check(facts):
+            yield f"{facts.lacks_worker}, so nobody can ask its check. {_START}"
+        elif facts.on_doubt == "hold" and is_worker(now.node):
+            yield "If the worker cannot tell how it ended, a person has to decide."
+        else:
+            yield _DECIDES.get(facts.on_doubt, "The handler's on_doubt will decide whether it runs again.")
+        return
+    yield (
+        cause
+        if facts.on_doubt == "hold" or not now.held_reason
+        else f"{cause} Then {first_line(now.held_reason)}."
+    )
+    yield (
+        f"Find out whether it did, then run: oncekeeper suspect rule {id_text(facts.id)} --executed "
+        "(or --not-executed) --reason TEXT"
+    )
+
+
+def _dead(facts: Facts) -> Iterator[str]:
+    last = _last(facts, Ending.DEAD, Ending.DOUBT)
+    yield f": it failed{_ago(facts, last.ended_ms)}, after {counted(last.attempt, 'attempt')}" if last else ""
+    error = _final_error(facts)
+    yield f"The error: {first_line(error)}."
+    remedy = "To run it again"
+    if "is not registered" in error:
+        remedy = "If the handler is new, load it with `oncekeeper cluster restart`. Then"
+    name = id_text(facts.id)
+    if facts.value is not None and facts.value.holds:
+        yield f"{remedy}: `oncekeeper task retry {name}`. To go on without it: `oncekeeper task close {name}`."
+    else:
+        yield f"{remedy}: oncekeeper task retry {name}"
+
+
+def _final_error(facts: Facts) -> str:
+    last = _last(facts, Ending.DEAD, Ending.DOUBT)
+    error = last.error if last is not None and last.ending is Ending.DEAD else ""
+    return error or (facts.parked_reason if facts.parked == "dead" else "") or (last.error if last else "")
+
+
+def _cancelled(facts: Facts) -> Iterator[str]:
+    if closed := closing(facts):
+        yield ": it was a dead letter, and is closed for good"
+        yield f"It was closed{_ago(facts, closed.at_ms)}{by_whom(closed.by)}{because(closed.reason)}."
+        if error := _final_error(facts):
+            yield f"The error: {first_line(error)}."
+        return
+    at_ms = next((each.at_ms for each in reversed(facts.events) if each.kind is EventKind.CANCELLED), 0)
+    if facts.standing.by == EXPIRED:
+        yield f": it expired{_ago(facts, at_ms)}"
+        yield "A retry would expire, too. To run it, submit it again."
+        return
+    yield ""
+    if at_ms or facts.standing.by:
+        yield f"It was cancelled{_ago(facts, at_ms)}{by_whom(facts.standing.by)}."
+    yield f"To run it after all: oncekeeper task retry {id_text(facts.id)}"
+
+
+def _waiting(facts: Facts) -> Iterator[str]:
+    state, now = shown_state(facts), facts.standing
+    if facts.queue_paused:
+        queue = f"Queue {facts.queue} is paused. To resume it: oncekeeper queue resume {facts.queue}"
+    elif facts.queue_unserved:
+        queue = f"No running node serves queue {facts.queue}. Start one whose setting `queues` names it."
+    elif facts.lacks_worker and facts.state == "waiting":
+        queue = f"{facts.lacks_worker}. {_START}"
+    else:
+        queue = ""
+    if facts.state == "delayed":
+        what = f"attempt {now.attempt}" if now.attempt > 1 else "it"
+        yield f": {what} is due {f'in {span_text(facts.due_in_ms)}' if facts.due_in_ms else 'now'}"
+        if facts.value is not None and facts.value.waits:
+            yield from (facts.value.waits, queue)
+            return
+        yield _failure(facts) or waits_for(facts.before)
+        sooner = f"To run it now: oncekeeper task reschedule {id_text(facts.id)} --delay 0s"
+        yield queue or (sooner if state == "delayed" and facts.due_ms and facts.before is None else "")
+        return
+    yield f" in queue {facts.queue}" if state == "waiting" and facts.queue else ""
+    if facts.before is not None:
+        yield waits_for(facts.before).replace("It is blocked: task", "Task", 1)
+        yield queue
+        return
+    if any(SliceState.ELSEWHERE.value in each for each in facts.now):
+        usual = "It waits for a node that has its handler. If the handler is new: oncekeeper cluster restart"
+    elif facts.limits:  # a limit is free for a moment whenever a task ends
+        usual = f"It waits for its turn under the limit of {with_and([each.scope for each in facts.limits])}."
+    elif facts.is_pulled:
+        usual = "It starts when a program asks for it, and the tasks before it in the queue have started."
+    else:
+        usual = "It starts when a worker is free, and the tasks before it in the queue have started."
+    hindrance = queue or (facts.value and facts.value.waits) or facts.limit or _stuck(facts)
+    yield expired_unpulled(facts) or hindrance or usual
+    since = _ago(facts, facts.submitted_ms)
+    yield _failure(facts) or (since and f"It was submitted{since}.")
+
+
+def _last(facts: Facts, *endings: Ending) -> Attempt | None:
+    found = (attempt for attempt in facts.attempts if attempt.ending in endings)
+    return max(found, key=lambda attempt: (attempt.fence, attempt.ended_ms), default=None)
+
+
+def _failure(facts: Facts) -> str:
+    """Returns a sentence about the last attempt that did not succeed; "" if there was none."""
+    failed = _last(facts, Ending.RETRY, Ending.DEAD, Ending.DOUBT)
+    if failed is None:
+        return ""
+    how = "had no clear end" if failed.ending is Ending.DOUBT else "failed"
+    return f"Attempt {failed.attempt} {how}{_ago(facts, failed.ended_ms)}: {first_line(failed.error)}."
+
+
+def _stuck(facts: Facts) -> str:
+    return next((f"It is stuck. {each.partition(STUCK)[2]}" for each in facts.now if STUCK in each), "")
+
+
+def _ago(facts: Facts, epoch_ms: int) -> str:
+    if not (epoch_ms and facts.now_ms):
+        return ""
+    passed_ms = facts.now_ms - epoch_ms  # below 0 if the clocks of two nodes differ
+    return " just now" if passed_ms < 1000 else f" {span_text(passed_ms // 1000 * 1000)} ago"
