@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
 from functools import lru_cache
 from typing import Protocol, runtime_checkable
 
@@ -51,6 +52,28 @@ WHEN_ADMITTED_MS = WHEN_EXECUTED_MS + (1 << 41)
 """Due times from this number on (the year 8729) mean "when the ledger has a place for the task's value"."""
 SHELF_NUMBERS = 1 << 40
 """The values of one handler, or of one order, have numbers in one range of this size. There are 32 such ranges."""
+
+
+class WaitsFor(Enum):
+    """Why tasks are in the store. It is encoded in their due time, and ``waits_for`` decodes it."""
+
+    TIME = "time"
+    """The due time is a real time: that of a delay, a retry or a debounce."""
+    QUEUE = "queue"
+    """Their queue is paused (``when_resumed``)."""
+    TASKS = "tasks"
+    """Other tasks must be executed first (``when_executed``)."""
+    VALUE = "value"
+    """They need a permit for their value of ``per`` (``when_admitted``)."""
+
+
+def waits_for(due_ms: int) -> WaitsFor:
+    """Decodes a due time. For a row, use ``row.reason``."""
+    if due_ms < WHEN_RESUMED_MS:
+        return WaitsFor.TIME
+    if due_ms < WHEN_EXECUTED_MS:
+        return WaitsFor.QUEUE
+    return WaitsFor.TASKS if due_ms < WHEN_ADMITTED_MS else WaitsFor.VALUE
 
 
 @lru_cache(maxsize=4096)
@@ -132,6 +155,10 @@ class Delayed(msgspec.Struct, frozen=True, order=True, gc=False):
     @property
     def end(self) -> int:
         return self.offset + self.count
+
+    @property
+    def reason(self) -> WaitsFor:
+        return waits_for(self.due_ms)
 
     @property
     def line(self) -> int:
