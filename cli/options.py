@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from typer import BadParameter, Option
 
@@ -12,6 +12,8 @@ from oncekeeper.cli.output import BadUsage
 from oncekeeper.text.lists import numbers_in
 from oncekeeper.text.text_files import text_of
 from oncekeeper.text.units import duration_ms, size_bytes
+
+T = TypeVar("T")
 
 
 def seconds(given: str | float) -> float:
@@ -48,6 +50,17 @@ def task_ids_in(words: list[str]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
+def either_flag(flag: str, value: T | None, old_flag: str, old_value: T | None) -> T | None:
+    """Returns the value of an option that has two names. Raises BadUsage if both were given."""
+    if value is not None and old_value is not None:
+        raise BadUsage(f"{old_flag} is the older name of {flag}: give only {flag}")
+    return old_value if value is None else value
+
+
+TimeLimitOption = Annotated[
+    str | None, Option(metavar="DURATION", help="Instead of the handler's own time limit, as in 30s.")
+]
+TtrOption = Annotated[str | None, Option(hidden=True)]
 NewHandlerOption = Annotated[
     bool,
     Option("--new", help="No remote worker has the handler yet: let its tasks wait. Name their --queue."),

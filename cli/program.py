@@ -34,7 +34,10 @@ GROUPS = {
         "submit": ("submit:submit", "Submit tasks. It returns when they are stored durably."),
         "why": ("tasks:why", "Explain what happened to a task, or what it waits for."),
         "task": ("tasks:task_app", "Show, list, cancel, retry and reschedule tasks."),
-        "suspect": ("suspects:suspect_app", "List the tasks in doubt, and decide whether they took effect."),
+        "in-doubt": (
+            "in_doubt:in_doubt_app",
+            "List and resolve tasks that may or may not have taken effect.",
+        ),
         "queue": ("queues:queue_app", "List, pause and resume queues, and set their limits."),
         "schedule": ("schedules:schedule_app", "Run tasks at set times."),
         "wait": ("status:wait", "Wait until the cluster is idle. It does not wait for a person's decision."),
@@ -61,7 +64,10 @@ GROUPS = {
         "keys": ("keys:keys_app", "The keys that encrypt tasks."),
     },
 }
+OLD_NAMES = {"suspect": "in-doubt"}
+"""Names that still work, but that --help does not list."""
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
+COMMANDS |= {old: COMMANDS[name] for old, name in OLD_NAMES.items()}
 START_NODES = frozenset(
     {"bench", "chaos", "demo", "kafka", "node join", "cluster up", "cluster start", "worker"}
 )
@@ -108,7 +114,8 @@ def build(asked: str | None = None) -> typer.Typer:
     for name, (place, text) in COMMANDS.items():
         if asked in (None, name):
             module, _, attribute = place.partition(":")
-            _add(program, name, getattr(import_module(f"{__package__}.{module}"), attribute), help=text)
+            command = getattr(import_module(f"{__package__}.{module}"), attribute)
+            _add(program, name, command, help=text, hidden=name in OLD_NAMES)
         else:
             _add(program, name, _not_asked_for, short_help=text)
     if asked not in COMMANDS:

@@ -9,9 +9,15 @@ from typer import Argument, Option, Typer
 
 from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect, quoted
-from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption
+from oncekeeper.cli.options import (
+    ClusterOption,
+    JsonOption,
+    NewHandlerOption,
+    TimeLimitOption,
+    TtrOption,
+)
 from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_table, silence_text, tell
-from oncekeeper.cli.submit import body_of, duration_ms
+from oncekeeper.cli.submit import body_of, time_limit_ms
 from oncekeeper.message.times import duration_text
 
 schedule_app = Typer(no_args_is_help=True)
@@ -35,7 +41,8 @@ def put(
     queue: Annotated[
         str | None, Option(help="Instead of the handler's own queue.", autocompletion=completion.queues)
     ] = None,
-    ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
+    time_limit: TimeLimitOption = None,
+    ttr: TtrOption = None,
     catch_up: Annotated[CatchUp, Option(help="Which missed times still fire.")] = CatchUp.LATEST,
     overlap: Annotated[
         Overlap, Option(help="skip: leave a time out while the last task has not ended.")
@@ -58,7 +65,7 @@ def put(
         "tz": tz,
         "queue": queue,
         "is_new": new or None,
-        "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
+        "ttr_ms": time_limit_ms(time_limit, ttr),
     }
     wanted = {field: value for field, value in wanted.items() if value is not None}
     answer = connect(cluster).put(_path(name), **wanted)

@@ -17,7 +17,15 @@ from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect
 from oncekeeper.cli.changed_code import note_changed_code
 from oncekeeper.cli.file_submit import FileSubmit
-from oncekeeper.cli.options import ClusterOption, JsonOption, NewHandlerOption, seconds
+from oncekeeper.cli.options import (
+    ClusterOption,
+    JsonOption,
+    NewHandlerOption,
+    TimeLimitOption,
+    TtrOption,
+    either_flag,
+    seconds,
+)
 from oncekeeper.cli.output import DONE, BadUsage, note, print_json
 from oncekeeper.cli.results import wait_for_results
 from oncekeeper.cli.sending import BATCH_TASKS, Sending, batches, wants_id
@@ -43,7 +51,8 @@ def submit(
     ] = None,
     body: Annotated[str | None, Option(help="A JSON object: the handler's arguments.")] = None,
     key: Annotated[str | None, Option(help="Idempotency key: the same key runs once.")] = None,
-    ttr: Annotated[str | None, Option(help="Time to run, as in 30s.")] = None,
+    time_limit: TimeLimitOption = None,
+    ttr: TtrOption = None,
     queue: Annotated[
         str | None, Option(help="Instead of the handler's own queue.", autocompletion=completion.queues)
     ] = None,
@@ -59,9 +68,10 @@ def submit(
     if_fails: Annotated[
         IfFails | None, Option(help="What to do if a task of --after is a dead letter, or cancelled.")
     ] = None,
-    then: Annotated[
+    when_due: Annotated[
         Then | None, Option(help="When it is due: run at once (the default), or take its turn in the queue.")
     ] = None,
+    then: Annotated[Then | None, Option(hidden=True)] = None,
     count: Annotated[int, Option(help="Submit the same arguments this many times.")] = 1,
     file: Annotated[
         Path | None,
@@ -84,21 +94,22 @@ def submit(
     ] = False,
 ) -> int:
     if timeout is not None and not (wait and timeout >= 0):
-        raise BadUsage("--timeout goes with --wait, and must not be negative. The task's own limit is --ttr")
+        raise BadUsage(
+            "--timeout goes with --wait, and must not be negative. The task's own limit is --time-limit"
+        )
     common: dict[str, Any] = {
         "handler": handler,
         "queue": queue,
         "priority": priority,
-        "ttr_ms": None if ttr is None else duration_ms("ttr", ttr),
+        "ttr_ms": time_limit_ms(time_limit, ttr),
         "due": due_text(delay, at),
         "after": _awaited(after) if after else None,
         "if_fails": if_fails,
-        "then": then,
+        "then": either_flag("--when-due", when_due, "--then", then),
     }
     common = {field: value for field, value in common.items() if value is not None}
     if "then" in common and "due" not in common and file is None:
-        rule = "--then goes with --delay or --at: it says what happens when the task is due"
-        raise BadUsage(rule)
+        raise BadUsage(f"{'--then' if then else '--when-due'} needs --delay or --at")
     if file is not None and (body is not None or key is not None or count != 1):
         raise BadUsage("--file goes with neither --body nor --key nor --count: its lines say that")
     if file is None and keep_ids:
@@ -161,6 +172,11 @@ def _awaited(words: list[str]) -> list[str]:
     except ValueError as error:
         raise BadUsage(f"after: {error}") from None
     return [item for word in words for item in items_with_gaps(word)]
+
+
+def time_limit_ms(time_limit: str | None, ttr: str | None) -> int | None:
+    given = either_flag("--time-limit", time_limit, "--ttr", ttr)
+    return None if given is None else duration_ms("time-limit" if ttr is None else "ttr", given)
 
 
 def duration_ms(name: str, text: str) -> int:

@@ -82,16 +82,17 @@ class Task(Submitter[P, R]):
     def options(self, **options: Unpack[SubmitOptions]) -> Submitter[P, R]:
         """Returns a submitter of the same handler with other options.
 
-        ``key``: an idempotency key. Of all tasks with the same key and queue, only one runs. ``ttr``: time to run
-        (seconds, "5m", a timedelta). ``queue``: the queue in which the task waits. ``delay``: the task runs no
+        ``key``: an idempotency key. Of all tasks with the same key and queue, only one runs. ``time_limit``:
+        seconds, "5m", or a timedelta. ``queue``: the queue in which the task waits. ``delay``: the task runs no
         earlier than this long after ``submit``. ``due``: the task runs no earlier than this time (a datetime
-        with a time zone). ``then``: what happens when the task is due: "run" (the default) starts it at once,
+        with a time zone). ``when_due``: what happens when the task is due: "run" (the default) starts it at once,
         "enqueue" puts it at the end of its queue. ``after``: the handles of tasks; this one starts when all of them
         are executed. With ``handle.with_children`` it also waits for all that this task submits, to any depth.
         ``if_fails``: what happens if one of them died or was cancelled: "wait" (the default) until a
         person retries it, "cancel" this task, too, or "run" it anyway. ``submit_now``: a handler submits the
         task at once, instead of when the handler has returned. So the task exists even if the handler raises, and
-        another attempt submits another task. ``priority``: from -100 to 100, in place of the handler's.
+        another attempt submits another task. ``priority``: from -100 to 100, instead of the handler's.
+        ``ttr``: the older name of ``time_limit``. ``then``: the older name of ``when_due``.
         """
         hints.check_option_names(self.name, options, SubmitOptions.__optional_keys__, hints.SUBMIT_OPTIONS)
         try:
@@ -169,7 +170,8 @@ class App:
     ONCEKEEPER_CLUSTER, or else ./oncekeeper-data. ``include``: modules with tasks of this application, such as
     ["shop.mail", "shop.tasks.*"]. Nodes import them, so the App's own module does not have to.
 
-    The options from ``ttr`` on are defaults for this application's handlers, and mean the same as in ``task``.
+    The options from ``time_limit`` on are defaults for this application's handlers, and mean the same as in
+    ``task``.
     """
 
     def __init__(
@@ -232,7 +234,7 @@ class App:
     @overload
     def task(self, **options: Unpack[TaskOptions]) -> Decorator: ...
     def task(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:
-        """Makes a function a handler of this application: ``@app.task`` or ``@app.task(ttr=60, ...)``.
+        """Makes a function a handler of this application: ``@app.task`` or ``@app.task(time_limit=60, ...)``.
 
         An option that is None takes the application's default. Durations are seconds, "5m", or timedeltas.
 
@@ -240,9 +242,9 @@ class App:
         (programs elsewhere fetch the tasks over HTTP, see docs/guides/other-languages.md). With None, tasks run as
         with "io", but handlers that turn out to use much CPU time are kept apart from the others
         (docs/guides/flow.md).
-        ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it. ``ttr``:
-        time to run. A task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp, a coroutine is
-        cancelled, and a cpu worker is killed. "none": no limit.
+        ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it.
+        ``time_limit`` (or ``ttr``): a task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp,
+        a coroutine is cancelled, and a cpu worker is killed. "none": no limit.
         ``retries``: how often a task is tried again after its handler
         raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
@@ -331,10 +333,13 @@ class App:
     def _make(self, name: str, function: Callable[..., Any], options: Mapping[str, Any]) -> Handler:
         named = [option for option, value in options.items() if value is not None]
         hints.check_option_names(name, named, TaskOptions.__optional_keys__, hints.HANDLER_OPTIONS)
-        given = [*self._defaults.items(), *options.items()]
+        given: dict[str, Any] = {**self._defaults}
+        if "time_limit" in named or "ttr" in named:  # either name replaces the default under the other, too
+            given.update(time_limit=None, ttr=None)
+        given.update((option, options[option]) for option in named)
         try:
             handler = Handler(
-                name, function, **{option: value for option, value in given if value is not None}
+                name, function, **{option: value for option, value in given.items() if value is not None}
             )
             check_options(name, handler.queue, 0, None)
         except ValueError as error:

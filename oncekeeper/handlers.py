@@ -35,12 +35,14 @@ from oncekeeper.raised.error_rule import ErrorRule, Exceptions
 from oncekeeper.raised.reading import single
 from oncekeeper.retries import GiveUp, Retry
 from oncekeeper.schedules import Every, check, check_overlap
+from oncekeeper.text.hints import either
 from oncekeeper.text.units import DURATION_RULE, NO_LIMIT, Duration, duration_ms, size_bytes
 
 Kind = Literal["io", "cpu", "pulled"]
 Length = Literal["short", "long"]
 Policy = Literal["rerun", "check", "skip", "hold"]
 KINDS, LENGTHS, POLICIES = get_args(Kind), get_args(Length), get_args(Policy)
+TIME_LIMIT_S = 30
 RETRIES_MAX = 1000
 RESULT_BYTES_MAX = BODY_BYTES_MAX
 MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 16 * 1000**2, 1024 * 1000**3
@@ -84,7 +86,7 @@ class Defaults(TypedDict, total=False):
     """Options that ``App`` takes for all its tasks, and ``App.task`` for one handler. ``App.task`` explains
     them."""
 
-    ttr: Duration | None
+    time_limit: Duration | None
     retries: int | None
     retry_delay: Duration | None
     retry_delay_max: Duration | None
@@ -95,6 +97,7 @@ class Defaults(TypedDict, total=False):
     on_doubt: Policy | CheckStrategy | None
     queue: str | None
     keep_types: bool | None
+    ttr: Duration | None
 
 
 class TaskOptions(Defaults, total=False):
@@ -135,7 +138,8 @@ class Handler:
         *,
         kind: str | None = None,
         length: str = "short",
-        ttr: Duration = 30,
+        time_limit: Duration | None = None,
+        ttr: Duration | None = None,
         retries: int = 5,
         retry_delay: Duration = 1,
         retry_delay_max: Duration | None = None,
@@ -176,7 +180,9 @@ class Handler:
         if inspect.isgeneratorfunction(called(function)) or inspect.isasyncgenfunction(called(function)):
             raise ValueError("a function with yield cannot be a task: calling it runs nothing of it")
         self.is_async = is_async(function)
-        self.ttr_ms = 0 if ttr == NO_LIMIT else _duration_ms("ttr", ttr, 1, TTR_MS_MAX)
+        limit_name, limit = either("time_limit", time_limit, "ttr", ttr)
+        limit = TIME_LIMIT_S if limit is None else limit
+        self.ttr_ms = 0 if limit == NO_LIMIT else _duration_ms(limit_name, limit, 1, TTR_MS_MAX)
         self.retries = whole("retries", retries, 0, RETRIES_MAX)
         self.retry_delay_ms = _duration_ms("retry_delay", retry_delay, 0, _DAY_MS)
         if retry_delay_max is None:
@@ -239,7 +245,7 @@ class Handler:
             self.length = "long"  # nodes claim only as many tasks as programs ask for
             if not self.ttr_ms:
                 raise ValueError(
-                    'ttr="none" is not possible with kind="pulled": only the end of its time to run shows that '
+                    f'{limit_name}="none" is not possible with kind="pulled": only the time limit shows that '
                     "the program which fetched a task has died"
                 )
             if keep_result:

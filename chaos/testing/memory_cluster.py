@@ -342,9 +342,11 @@ class InMemoryCluster:
         """Returns the id and the reason of each dead letter."""
         return self._parked("dead")
 
-    def suspects(self) -> dict[str, str]:
-        """Returns the id and the reason of each suspect that waits for a person."""
+    def in_doubt(self) -> dict[str, str]:
+        """Returns the id and the reason of each task in doubt that waits for a person. Older name: ``suspects``."""
         return self._parked("suspect")
+
+    suspects = in_doubt
 
     def _parked(self, kind: str) -> dict[str, str]:
         ledger, rows = self._world.ledger, self._world.log.parked(kind, 0, 1_000_000)
@@ -380,9 +382,11 @@ class InMemoryCluster:
         """Lets a dead or cancelled task run again. Raises Refused if it is neither."""
         self.client.retry(id_of(task))
 
-    def rule(self, task: Known, *, executed: bool, reason: str = "") -> None:
-        """Decides about a suspect, as a person does with ``oncekeeper suspect rule``."""
+    def resolve(self, task: Known, *, executed: bool, reason: str = "") -> None:
+        """Resolves a task in doubt, as a person does with ``oncekeeper in-doubt resolve``. Older name: ``rule``."""
         rule(self._world, id_of(task), Verdict.EXECUTED if executed else Verdict.NOT_EXECUTED, reason)
+
+    rule = resolve
 
     def _live(self) -> list[MemoryNode]:
         return [member for member in self._members.values() if member.alive]

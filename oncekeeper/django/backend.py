@@ -40,7 +40,7 @@ def task_options(
     *, check: Callable[..., Answer] | None = None, **options: Unpack[TaskOptions]
 ) -> Callable[[F], F]:
     """Decorator, below Django's ``@task``: gives the task options of ``App.task``, such as ``on_doubt``,
-    ``retries`` or ``ttr``. ``check``: a function with the task's arguments, as for ``Task.check``."""
+    ``retries`` or ``time_limit``. ``check``: a function with the task's arguments, as for ``Task.check``."""
     if refused := [name for name in _NOT_OURS if name in options]:
         raise InvalidHandler(
             f"task_options takes no {refused[0]}: @task has queue_name and priority, and for the rest use "

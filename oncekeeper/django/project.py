@@ -16,15 +16,16 @@ from oncekeeper.django.outbox import DjangoOutbox
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.handlers import Handler
 
-DEFAULTS = {"ttr": "none", "retries": 0}
-
 _log = logging.getLogger("oncekeeper.django")
 
 
 class ProjectApp(App):
     def __init__(self) -> None:
         self.settings = given = read_settings()
-        defaults: Any = {**DEFAULTS, **given.task_defaults}
+        self._has_default_limit = not given.task_defaults.keys().isdisjoint(("time_limit", "ttr"))
+        defaults: Any = {"retries": 0, **given.task_defaults}
+        if not self._has_default_limit:
+            defaults["time_limit"] = "none"
         try:
             include = ("oncekeeper.django.start", *given.include)
             super().__init__(given.name, include=include, threads=given.threads, **defaults)
@@ -48,10 +49,10 @@ class ProjectApp(App):
         return f"{function.__module__}.{short}"
 
     def _make(self, name: str, function: Callable[..., Any], options: Mapping[str, Any]) -> Handler:
-        if (
-            options.get("kind") == "pulled"
-        ):  # such a task needs a limit, or a dead program would keep it for ever
-            options = {**options, "ttr": options.get("ttr") or self.settings.task_defaults.get("ttr", 30)}
+        has_limit = self._has_default_limit or options.get("time_limit") or options.get("ttr")
+        if options.get("kind") == "pulled" and not has_limit:
+            # Such a task needs a limit, or a dead program would keep it forever.
+            options = {**options, "time_limit": 30, "ttr": None}
         handler = super()._make(name, function, options)
         if handler.kind in ("cpu", "isolated") and not handler.concurrency:
             # THREADS does not count processes, of which a large machine has one for each core. It is set here and

@@ -61,7 +61,7 @@ def _prepare(connection: Any, _: object) -> None:
     connection.execute(str(CreateTable(effects, if_not_exists=True).compile(engine)))
 
 
-@app.task(kind="io", length="short", ttr=60, retries=5, on_doubt=checks.sql(engine))
+@app.task(kind="io", length="short", time_limit=60, retries=5, on_doubt=checks.sql(engine))
 def charge(order_id: int, amount_cents: int) -> str:
     row = {"order_id": order_id, "amount_cents": amount_cents, "at_ms": time.time_ns() // 1_000_000}
     with one_writer, engine.begin() as transaction:
@@ -71,7 +71,7 @@ def charge(order_id: int, amount_cents: int) -> str:
     return f"charged {amount_cents} cents"
 
 
-@app.task(kind="io", length="short", ttr=60, retries=5, on_doubt="check")
+@app.task(kind="io", length="short", time_limit=60, retries=5, on_doubt="check")
 def send_receipt(order_id: int, to: str) -> None:
     mail_service.send(HOME, order_id, to, timeout_s=1)
     pause_if_told(HOME, f"after-receipt-{order_id}")

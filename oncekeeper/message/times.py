@@ -70,14 +70,16 @@ def due_ms(due: datetime | str, now_ms: int) -> int:
     return at_ms
 
 
-def check_chosen(delay: Delay | None, due: datetime | str | None, then: str | None) -> None:
-    """Raises InvalidTask for options that contradict each other."""
+def check_chosen(
+    delay: Delay | None, due: datetime | str | None, then: str | None, name: str = "then"
+) -> None:
+    """Raises InvalidTask for options that contradict each other. ``name``: what the caller calls ``then``."""
     if delay is not None and due is not None:
         raise InvalidTask("delay", "goes with no due: a task has one time")
     if then is not None and then not in THENS:
-        raise InvalidTask("then", f"must be one of {', '.join(THENS)}, not {quoted(then, 40)}")
+        raise InvalidTask(name, f"must be one of {', '.join(THENS)}, not {quoted(then, 40)}")
     if then is not None and delay is None and due is None:
-        raise InvalidTask("then", "says what happens when a delayed task is due: give delay or due with it")
+        raise InvalidTask(name, "says what happens when a delayed task is due: give delay or due with it")
 
 
 def time_chosen(delay: Delay | None, due: datetime | str | None, now_ms: int) -> int:

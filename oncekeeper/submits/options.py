@@ -16,6 +16,7 @@ from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
 from oncekeeper.message.envelope import check_after, check_priority
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
+from oncekeeper.text.hints import either
 from oncekeeper.text.units import NO_LIMIT
 
 ONE_KEY = "is one key for many tasks: give keys=[...] to submit_many"
@@ -25,15 +26,17 @@ class SubmitOptions(TypedDict, total=False):
     """The options of ``Task.options`` and ``Client.submit``. ``Task.options`` explains them."""
 
     key: str | None
-    ttr: Duration | None
+    time_limit: Duration | None
     queue: str | None
     delay: Delay | None
     due: datetime | str | None
-    then: Literal["run", "enqueue"] | None
+    when_due: Literal["run", "enqueue"] | None
     after: Before | None
     if_fails: Literal["wait", "cancel", "run"] | None
     submit_now: bool
     priority: int | None
+    ttr: Duration | None
+    then: Literal["run", "enqueue"] | None
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -61,10 +64,12 @@ def checked(
     client: Callable[[], object],
     *,
     key: str | None = None,
+    time_limit: Duration | None = None,
     ttr: Duration | None = None,
     queue: str | None = None,
     delay: Delay | None = None,
     due: datetime | str | None = None,
+    when_due: str | None = None,
     then: str | None = None,
     after: Before | None = None,
     if_fails: str | None = None,
@@ -73,12 +78,14 @@ def checked(
 ) -> Options:
     """Raises InvalidTask for a wrong option. ``client`` returns the client that submits. It is called only with
     ``after``, whose tasks must belong to the same cluster."""
-    check_chosen(delay, due, then)
+    limit_name, limit = either("time_limit", time_limit, "ttr", ttr)
+    then_name, then = either("when_due", when_due, "then", then)
+    check_chosen(delay, due, then, then_name)
     check_after(if_fails, after is not None)
     before = NO_IDS if after is None else ids_before(after, lambda: _cluster_id(client))
     return Options(
         key,
-        0 if ttr is None else _ttr_ms(ttr),
+        0 if limit is None else _ttr_ms(limit_name, limit),
         queue,
         None if delay is None else delay_ms(delay),
         0 if due is None else due_ms(due, wall_ms()),
@@ -106,15 +113,13 @@ def _cluster_id(client: Callable[[], object]) -> str:
         return ""  # the program submits only in transactions
 
 
-def _ttr_ms(ttr: Duration) -> int:
+def _ttr_ms(name: str, ttr: Duration) -> int:
     if ttr == NO_LIMIT:  # the format of messages has no value for it
-        raise InvalidTask(
-            "ttr", 'can be "none" only for a handler: declare it there, or give up to "7d" here'
-        )
+        raise InvalidTask(name, 'can be "none" only for a handler: declare it there, or give up to "7d" here')
     try:
         ms = duration_ms(ttr)
     except ValueError as error:
-        raise InvalidTask("ttr", str(error)) from None
+        raise InvalidTask(name, str(error)) from None
     if ms < 0:
-        raise InvalidTask("ttr", f"must be 0 (the handler's own) or more, not {ttr}")
+        raise InvalidTask(name, f"must be 0 (the handler's own) or more, not {ttr}")
     return max(1, ms) if isinstance(ttr, float) and ttr > 0 else ms  # a short time is not rounded to 0

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import TypeVar
 
+from oncekeeper.errors import InvalidTask
 from oncekeeper.text.cutting import listed
+
+T = TypeVar("T")
 
 RESTART = "If the handler is new, restart the nodes: oncekeeper cluster restart"
 NO_TASK = "is no task: it was never submitted, or so long ago that it is forgotten"
@@ -19,9 +23,8 @@ HANDLER_OPTIONS = {
     "retry_backoff": "write retry_delay=; the delay always doubles",
     "retry_backoff_max": "write retry_delay_max=",
     "retry_kwargs": "write retries= and retry_delay=",
-    "time_limit": "write ttr=",
-    "soft_time_limit": "write ttr=",
-    "timeout": "write ttr=",
+    "soft_time_limit": "write time_limit=",
+    "timeout": "write time_limit=",
     "rate_limit": "write rate=",
     "bind": "leave it out, and call oncekeeper.current_task() in the handler",
     "base": "use @app.middleware or @app.on_failure",
@@ -33,8 +36,7 @@ SUBMIT_OPTIONS = {
     "countdown": "write delay=",
     "eta": "write due=",
     "task_id": "write key=",
-    "time_limit": "write ttr=",
-    "soft_time_limit": "write ttr=",
+    "soft_time_limit": "write time_limit=",
     "link": "submit the next task with after=handle",
     "args": "give the arguments to submit(...)",
     "kwargs": "give the arguments to submit(...)",
@@ -96,6 +98,16 @@ def check_option_names(
         if name not in known:
             hint = instead.get(name) or did_you_mean(name, known) or f"there are {', '.join(sorted(known))}"
             raise TypeError(f"{what}: {name} is no option; {hint}")
+
+
+def either(name: str, value: T | None, old_name: str, old_value: T | None) -> tuple[str, T | None]:
+    """For an option with two names: returns the name that the caller used, for error messages, and the value.
+    Raises InvalidTask if both were given."""
+    if old_value is None:
+        return name, value
+    if value is not None:
+        raise InvalidTask(old_name, f"is the older name of {name}: give only {name}")
+    return old_name, old_value
 
 
 def missing_attribute(thing: object, name: str, instead: Mapping[str, str]) -> object:

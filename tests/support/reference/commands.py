@@ -26,6 +26,7 @@ def commands() -> dict[tuple[str, ...], Any]:
         if inner is None or command.invoke_without_command:
             yield words, command
         for name, each in (inner or {}).items():
+            each.hidden = each.hidden or command.hidden
             yield from walk(each, (*words, name))
 
     return dict(walk(typer.main.get_command(build()), ()))

@@ -233,6 +233,10 @@ def test_a_refusal_is_a_failure_with_its_field(asking):
             "ttr=-3s must be a duration such as 200ms, 10s",
         ),
         (["submit", "shop.x", "--ttr", "0"], "ttr=0 must be at least 1ms"),
+        (["submit", "shop.x", "--time-limit", "0"], "time-limit=0 must be at least 1ms"),
+        (["submit", "shop.x", "--time-limit", "1", "--ttr", "1"], "--ttr is the older name of --time-limit"),
+        (["submit", "shop.x", "--when-due", "run"], "--when-due needs --delay or --at"),
+        (["submit", "shop.x", "--when-due", "run", "--then", "run"], "--then is the older name of"),
         (["submit", "shop.x", "--count", "0"], "count=0 must be from 1 to"),
         (["submit", "shop.x", "--count", "2", "--key", "a"], "key=a names one task, so count=2 must be 1"),
         (["submit", "shop.x", "--file", "none.jsonl"], "file=none.jsonl: there is no such file"),
@@ -392,7 +396,7 @@ def test_all_that_wait_for_a_person_are_ruled_under_the_fences_that_were_listed(
 
     with serving({"GET /v1/suspects": page, "POST /v1/suspects/rule": ruled}) as node:
         told = ["--not-executed", "--reason", "the bank says so", "--by", "ada"]
-        code, document, _ = asking("suspect", "rule", "--all", *told, nodes=[node])
+        code, document, _ = asking("in-doubt", "resolve", "--all", *told, nodes=[node])
         asked = json.loads(node.asked[-1].body)
     assert (code, document["ruled"]) == (0, 2)
     assert asked == {
@@ -404,7 +408,8 @@ def test_all_that_wait_for_a_person_are_ruled_under_the_fences_that_were_listed(
     }
 
 
-def test_a_ruling_names_the_fence_that_stands_or_the_one_that_was_looked_at(asking):
+@pytest.mark.parametrize("command", ["in-doubt resolve", "suspect rule"])
+def test_a_resolution_names_the_current_fence_or_the_given_one(asking, command):
     def ruled(asked):
         return 200, {"outcomes": [{"id": "1", "outcome": "ruled"}]}
 
@@ -412,7 +417,7 @@ def test_a_ruling_names_the_fence_that_stands_or_the_one_that_was_looked_at(aski
     with serving({"GET /v1/tasks/1": suspect, "POST /v1/suspects/rule": ruled}) as node:
         for options, fence in ([], 7), (["--fence", "3"], 3):
             told = ["--executed", "--reason", "r", *options]
-            assert asking("suspect", "rule", "1", *told, nodes=[node])[0] == 0
+            assert asking(*command.split(), "1", *told, nodes=[node])[0] == 0
             assert json.loads(node.asked[-1].body)["fences"] == [fence]
 
 
@@ -424,7 +429,9 @@ def test_a_ruling_that_misses_a_suspect_is_a_failure(asking):
         "POST /v1/suspects/rule": (200, {"ruled": 1, "outcomes": outcomes[1:]}),
     }
     with serving(answers) as node:
-        code, document, _ = asking("suspect", "rule", "1", "2", "--executed", "--reason", "r", nodes=[node])
+        code, document, _ = asking(
+            "in-doubt", "resolve", "1", "2", "--executed", "--reason", "r", nodes=[node]
+        )
     assert (code, document["ruled"], document["outcomes"]) == (1, 1, outcomes)
 
 
@@ -433,7 +440,7 @@ def test_a_ruling_under_an_old_fence_says_that_the_task_was_lost_again(asking):
     refused = (409, {"error": "none of these tasks is in doubt", "field": "ids", "outcomes": outcomes})
     with serving({"POST /v1/suspects/rule": refused}) as node:
         told = ["--fence", "3", "--executed", "--reason", "r"]
-        code, document, _ = asking("suspect", "rule", "1", *told, nodes=[node])
+        code, document, _ = asking("in-doubt", "resolve", "1", *told, nodes=[node])
     assert (code, document["ruled"], document["outcomes"]) == (1, 0, outcomes)
 
 
@@ -448,12 +455,12 @@ def test_checks_are_asked_again_and_what_stays_in_doubt_is_a_failure(asking):
         "POST /v1/suspects/check": (200, {"ruled": 1, "outcomes": outcomes}),
     }
     with serving(answers) as node:
-        code, document, _ = asking("suspect", "check", "--all", "--by", "ada", nodes=[node])
+        code, document, _ = asking("in-doubt", "check", "--all", "--by", "ada", nodes=[node])
         assert json.loads(node.asked[-1].body) == {"ids": ["1", "2"], "fences": [3, 3], "by": "ada"}
     assert (code, document["outcomes"]) == (1, outcomes)
     refused = (409, {"error": "none was decided", "field": "ids", "outcomes": outcomes[1:]})
     with serving({**answers, "POST /v1/suspects/check": refused}) as node:
-        code, document, _ = asking("suspect", "check", "--all", nodes=[node])
+        code, document, _ = asking("in-doubt", "check", "--all", nodes=[node])
     assert (code, document["outcomes"]) == (1, outcomes[1:])
 
 
@@ -506,7 +513,7 @@ def test_the_list_of_commands_has_each_with_its_help_text_and_those_of_other_pac
     assert run(["--help"]) == 0
     page = " ".join(capsys.readouterr().out.split())
     for name, (_, text) in COMMANDS.items():
-        assert f" {name} {text}" in page
+        assert (f" {name} {text}" in page) == (name != "suspect")
     assert " simulate Run clusters of simulated machines, links, disks and clocks;" in page
     assert run([]) == 2
     assert " ".join(capsys.readouterr().out.split()) == page

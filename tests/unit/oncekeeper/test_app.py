@@ -298,3 +298,20 @@ def test_no_time_limit_is_refused_where_it_cannot_work() -> None:
         task.options(ttr="none")
     with pytest.raises(InvalidHandler, match='not possible with kind="pulled"'):
         app.task(name="fetched", kind="pulled")(lambda: None)
+
+
+@pytest.mark.parametrize(("default", "own"), [("ttr", "time_limit"), ("time_limit", "ttr")])
+def test_a_time_limit_under_either_name_replaces_the_default(default: str, own: str) -> None:
+    app = App("shop", **{default: 5})
+    tasks = [app.task(name=str(limit), **{own: limit})(lambda: None) for limit in (None, "1m", "none")]
+    assert [task.handler.ttr_ms for task in tasks] == [5000, 60_000, 0]
+
+
+def test_the_two_names_of_an_option_mean_the_same_and_exclude_each_other() -> None:
+    options = App("shop").task(name="export")(lambda: None).options
+    old = options(ttr=7, delay=1, then="enqueue")._options
+    assert options(time_limit=7, delay=1, when_due="enqueue")._options == old
+    with pytest.raises(InvalidTask, match="then: is the older name of when_due"):
+        options(delay=1, when_due="run", then="run")
+    with pytest.raises(InvalidHandler, match="ttr: is the older name of time_limit"):
+        App("shop", time_limit=1, ttr=1)

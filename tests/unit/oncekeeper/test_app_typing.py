@@ -12,7 +12,7 @@ from oncekeeper import App, checks
 
 app = App("shop")
 
-@app.task(ttr=30, on_doubt="check")
+@app.task(time_limit=30, on_doubt="check")
 def charge(order_id: int, amount_cents: int = 5) -> str:
     return ""
 
@@ -33,7 +33,7 @@ async def use() -> None:
     reveal_type(charge.submit(1).result(timeout=5))
     reveal_type(await charge.submit_async(order_id=1))
     reveal_type(charge.submit_many([(1, 2)])[0].result())
-    reveal_type(charge.options(key="k").submit(1).result())
+    reveal_type(charge.options(key="k", ttr=5, when_due="run").submit(1).result())
     reveal_type(await fetch("x"))
     reveal_type(fetch.submit("x").result())
     reveal_type(was_charged(1))

@@ -1,4 +1,4 @@
-"""`suspect list|rule|check`: shows tasks that may have run, and lets a person or a check say whether they have."""
+"""`in-doubt list|resolve|check`: shows tasks that may have taken effect, and lets a person or a check decide."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from oncekeeper.cli.output import (
 )
 from oncekeeper.text.words import counted, in_state, span_text
 
-RULE_MAX = 1_000  # suspects ruled by one request
+RESOLVE_MAX = 1_000  # tasks resolved by one request
 CHECK_MAX = 100  # checks asked by one request
 CHECK_S = 8.0
 
-suspect_app = Typer(no_args_is_help=True)
+in_doubt_app = Typer(no_args_is_help=True)
 
 
-@suspect_app.command("list")
-def list_suspects(
+@in_doubt_app.command("list")
+def list_tasks(
     limit: Annotated[int, Option(help="Show at most this many.")] = 100,
     after: Annotated[str | None, Option(help="Continue a list: the `next` of its previous page.")] = None,
     cluster: ClusterOption = None,
@@ -68,8 +68,9 @@ def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     )
 
 
-@suspect_app.command("rule")
-def rule(
+@in_doubt_app.command("rule", hidden=True)
+@in_doubt_app.command("resolve")
+def resolve(
     ids: Annotated[
         list[str] | None,
         Argument(
@@ -82,7 +83,7 @@ def rule(
     not_executed: Annotated[bool, Option("--not-executed", help="They did not: they run again.")] = False,
     all_of_them: Annotated[bool, Option("--all", help="All tasks that wait for a person now.")] = False,
     fence: Annotated[
-        int | None, Option(help="For one ID: rule only if the task still has this fence.")
+        int | None, Option(help="For one ID: resolve it only if it still has this fence.")
     ] = None,
     reason: Annotated[str, Option(help="How you know; it is kept with the task.")] = "",
     by: Annotated[str | None, Option(help="Who says so; by default your user name.")] = None,
@@ -102,14 +103,14 @@ def rule(
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
     if all_of_them:
-        fences = _held_suspects(api)
+        fences = _held_tasks(api)
     elif fence is not None:
         fences = {wanted[0]: fence}
     else:
         fences = _present_fences(api, wanted, outcomes)
     verdict = "executed" if executed else "not_executed"
     who = by or user_name()
-    outcomes += _ask_of(api, "/v1/suspects/rule", fences, RULE_MAX, by=who, verdict=verdict, reason=reason)
+    outcomes += _ask_of(api, "/v1/suspects/rule", fences, RESOLVE_MAX, by=who, verdict=verdict, reason=reason)
     missed = [each for each in outcomes if each["outcome"] != "ruled"]
     ruled = len(outcomes) - len(missed)
     if json:
@@ -120,13 +121,13 @@ def rule(
             else document
         )
     else:
-        print(f"ruled {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
+        print(f"resolved {counted(ruled, 'task')}: {verdict.replace('_', ' ')}")
         for each in missed:
             note(f"{each['id']}: {_outcome_text(each['outcome'])}")
     return FAILED if missed else DONE
 
 
-@suspect_app.command("check")
+@in_doubt_app.command("check")
 def check(
     ids: Annotated[
         list[str] | None,
@@ -143,7 +144,7 @@ def check(
     wanted = task_ids_in(ids or [])
     api = connect(cluster)
     outcomes: list[dict[str, Any]] = []
-    fences = _held_suspects(api) if all_of_them else _present_fences(api, wanted, outcomes)
+    fences = _held_tasks(api) if all_of_them else _present_fences(api, wanted, outcomes)
     outcomes += _ask_of(api, "/v1/suspects/check", fences, CHECK_MAX, CHECK_S, by=by or user_name())
     open_ones = sum(each["outcome"] not in ("executed", "not executed") for each in outcomes)
     if json:
@@ -172,7 +173,7 @@ def _outcome_text(outcome: str) -> str:
 def _ask_of(
     api: Api, path: str, fences: dict[str, int], at_once: int, more_s: float = 0.0, **more: str
 ) -> list[dict[str, Any]]:
-    """Posts these suspects with their fences, ``at_once`` in each request. Returns the outcome for each."""
+    """Posts these tasks with their fences, ``at_once`` in each request. Returns the outcome for each."""
     ids, outcomes = list(fences), []
     for at in range(0, len(ids), at_once):
         part = ids[at : at + at_once]
@@ -187,15 +188,15 @@ def _ask_of(
     return outcomes
 
 
-def _held_suspects(api: Api) -> dict[str, int]:
-    """Returns the suspects that wait for a person, with their fences. The others wait for testimony or a check."""
-    pages = api.pages("/v1/suspects", limit=RULE_MAX)
+def _held_tasks(api: Api) -> dict[str, int]:
+    """Returns the tasks that wait for a person, with their fences. The others wait for evidence or a check."""
+    pages = api.pages("/v1/suspects", limit=RESOLVE_MAX)
     return {row["id"]: row["fence"] for page in pages for row in page["suspects"] if row["held"]}
 
 
 def _present_fences(api: Api, ids: list[str], outcomes: list[dict[str, Any]]) -> dict[str, int]:
-    """Returns for each suspect the fence of the claim that was lost.
-    Tasks that are no suspects are added to ``outcomes``."""
+    """Returns for each task in doubt the fence of the claim that was lost.
+    Tasks that are not in doubt are added to ``outcomes``."""
     found: dict[str, int] = {}
     for each in ids:
         try:
