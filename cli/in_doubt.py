@@ -156,7 +156,7 @@ def check(
         )
     elif not outcomes:
         note(
-            "no task waits for a person; `oncekeeper suspect list` shows those whose check is still being asked"
+            "no task waits for a person; `oncekeeper in-doubt list` shows those whose check is still being asked"
         )
     else:
         for each in outcomes:

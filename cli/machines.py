@@ -340,7 +340,7 @@ def lost(
     tell(
         answer,
         json,
-        f"{counted(answer['tasks'], 'task is', 'tasks are')} in doubt now: oncekeeper suspect list",
+        f"{counted(answer['tasks'], 'task is', 'tasks are')} in doubt now: oncekeeper in-doubt list",
     )
 
 

@@ -13,7 +13,7 @@ from oncekeeper.cli import completion
 from oncekeeper.cli.api import connect, quoted
 from oncekeeper.cli.options import ClusterOption, JsonOption
 from oncekeeper.cli.output import CliError, note, print_json, print_table, tell
-from oncekeeper.cli.task_page import ttr_text
+from oncekeeper.cli.task_page import time_limit_text
 from oncekeeper.declarations.limits import rate_text
 from oncekeeper.text.cutting import listed
 from oncekeeper.text.hints import did_you_mean
@@ -97,7 +97,7 @@ def list_handlers(cluster: ClusterOption = None, json: JsonOption = False) -> No
         times = [other["measured"] for other in (row, *others) if other["name"] == row["name"]]
         memory = {"memory_bytes": row["measured"]["memory_bytes"]}
         row["measured"] = max(times, key=lambda measured: measured["tasks"]) | memory
-    columns = ("handler", "queue", "kind", "time to run", "length", "takes#", "computes#", "MB#")
+    columns = ("handler", "queue", "kind", "time limit", "length", "takes#", "computes#", "MB#")
     print_table((*columns, "rate", "concurrency", "priority", "why"), map(_handler_cells, answer["handlers"]))
     for row in answer["handlers"]:
         if row.get("rule"):
@@ -110,7 +110,7 @@ def _handler_cells(row: dict[str, Any]) -> tuple[object, ...]:
         row["name"],
         row["queue"],
         "async" if row["is_async"] else measured["kind"],
-        ttr_text(row["ttr_ms"]),
+        time_limit_text(row["ttr_ms"]),
         measured["length"] or "not known yet",
         span_text(measured["mean_ms"]) if measured["tasks"] else None,
         None if measured["computed_ms"] is None else span_text(measured["computed_ms"]),

@@ -44,7 +44,7 @@ def recover_cluster(
     cluster = open_cluster(directory)
     print_up(cluster, start_detached(cluster, timeout_s=timeout), json)
     if not json:
-        print("`oncekeeper suspect list` shows the tasks in doubt")
+        print("`oncekeeper in-doubt list` shows the tasks in doubt")
         if len(cluster.peers) < 3:
             print(_how_to_grow(cluster))
 

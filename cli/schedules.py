@@ -105,7 +105,7 @@ def show(name: NameArgument, cluster: ClusterOption = None, json: JsonOption = F
     if json:
         print_json(answer | {"runs": runs})
     else:
-        shown = {"body": "arguments", "ttr_ms": "time to run"}
+        shown = {"body": "arguments", "ttr_ms": "time limit"}
         shown |= {"last_skipped": "last skipped", "skipped_behind": "skipped behind task"}
         answer["ttr_ms"] = duration_text(answer["ttr_ms"]) if answer["ttr_ms"] else "that of its handler"
         rows = [(shown.get(key, key), value) for key, value in answer.items() if value not in (None, "")]

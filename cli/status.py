@@ -185,7 +185,7 @@ def status(
 def _remarks(answer: dict[str, Any]) -> Iterator[str]:
     if answer["held"]:
         held = counted(answer["held"], "task in doubt waits", "tasks in doubt wait")
-        yield f"{held} for a person: oncekeeper suspect list"
+        yield f"{held} for a person: oncekeeper in-doubt list"
     if answer.get("estimated"):
         yield "the numbers of waiting and delayed tasks are estimates"
     if answer.get("dependent"):

@@ -58,22 +58,22 @@ def _fields(api: Api, task: dict[str, Any]) -> Iterator[tuple[str, str | None]]:
     yield "submitted", task.get("submitted") and _time(task["submitted"]) + by
     yield "due", _time(task.get("due"))
     yield "priority", None if task.get("priority") is None else str(task["priority"])
-    yield "time to run", _time_to_run(api, task)
+    yield "time limit", _time_limit(api, task)
     yield "traceparent", task.get("traceparent")
 
 
-def _time_to_run(api: Api, task: dict[str, Any]) -> str | None:
-    """A task whose ``ttr_ms`` is 0 has the time to run of its handler."""
+def _time_limit(api: Api, task: dict[str, Any]) -> str | None:
+    """A task whose ``ttr_ms`` is 0 has the time limit of its handler."""
     if task.get("ttr_ms"):
-        return ttr_text(task["ttr_ms"])
+        return time_limit_text(task["ttr_ms"])
     with suppress(CliError):  # the page is of use without this line
         for row in api.get("/v1/handlers")["handlers"]:
             if row["name"] == task.get("handler"):
-                return ttr_text(row["ttr_ms"])
+                return time_limit_text(row["ttr_ms"])
     return None
 
 
-def ttr_text(ttr_ms: int) -> str:
+def time_limit_text(ttr_ms: int) -> str:
     return duration_text(ttr_ms) if ttr_ms else "no limit"
 
 

@@ -108,7 +108,7 @@ class Task(Submitter[P, R]):
         """Decorator: declares ``function`` as the check, which tells whether a task took effect.
 
         The cluster calls it with the task's arguments, after the worker that ran the task has ended. It returns
-        True, False, or None if it cannot tell. It may return ``Found(result)`` in place of True.
+        True, False, or None if it cannot tell. It may return ``Found(result)`` instead of True.
         """
         if self.handler.check_function is not None or self.handler.strategy is not None:
             raise InvalidHandler(f"{self.name}: there is a check already")
@@ -190,7 +190,7 @@ class App:
         ``submit_now``: whether all handlers submit their tasks at once, instead of when they have returned.
         ``threads``: how many tasks a node runs on threads at once, at most, in all its worker processes together.
         It may be a function, which each worker calls after ``worker_start``. None: only ``io_threads`` limits them.
-        ``processes``: how many tasks with ``isolate`` a node runs at once, in place of its ``isolated_workers``.
+        ``processes``: how many tasks with ``isolate`` a node runs at once, instead of its ``isolated_workers``.
         """
         try:
             check_options(name, "default", 0, None)
@@ -225,7 +225,7 @@ class App:
         self._middleware: list[Middleware] = []
         self._cluster = cluster
         self._clients: dict[str, Client] = {}  # one at most
-        self._follows_dev: Client | None = None  # makes that client anew if `oncekeeper dev` starts again
+        self._follows_dev: Client | None = None  # makes that client again if `oncekeeper dev` starts again
 
     @overload
     def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -243,8 +243,8 @@ class App:
         with "io", but handlers that turn out to use much CPU time are kept apart from the others
         (docs/guides/flow.md).
         ``length``: "short" or "long". While a cpu worker runs a long task, no other task waits behind it.
-        ``time_limit`` (or ``ttr``): a task that takes longer is stopped, and is in doubt: a thread gets TimeIsUp,
-        a coroutine is cancelled, and a cpu worker is killed. "none": no limit.
+        ``time_limit``: 30 seconds by default; its older name is ``ttr``. A task that takes longer is stopped, and
+        is in doubt: a thread gets TimeIsUp, a coroutine is cancelled, and a cpu worker is killed. "none": no limit.
         ``retries``: how often a task is tried again after its handler
         raised. The first retry comes after ``retry_delay``; the delay doubles each time, up to ``retry_delay_max``.
         ``retry_on``: retry only after these exceptions. ``give_up_on``: never retry after these exceptions.
@@ -258,7 +258,7 @@ class App:
         instead. ``schedule``: a cron line such as "0 9 * * mon-fri" in the time zone ``tz`` (UTC if none is named),
         or ``every("10s")``: the cluster calls the function without arguments, once for each of these times.
         ``catch_up``: which missed times still fire, for example after an outage: "none", the "latest", or
-        "all". ``overlap``: with "skip", a time is left out while the task of the last one has not ended.
+        "all". ``overlap``: with "skip", a run is skipped while the previous one is unfinished.
         ``priority``: tasks with a higher priority go first in their queue. Each step counts like ten seconds
         of waiting. ``concurrency``: how many tasks of this handler run at the same time, at most, in the whole
         cluster. ``rate``: how many of them start within a time, at most, such as "10/m". See docs/guides/flow.md.
@@ -272,7 +272,7 @@ class App:
         ``per``: the parameter whose value tells the customers apart, a field of one ("order.customer_id"), or a
         tuple of these. ``concurrency`` and ``rate`` then hold for each value. ``ordered``: the tasks of one value
         run one at a time, in the order of their submits. Handlers with the same ``per`` share the order, and so do
-        those that give the same name in place of True. ``if_dead``: whether the tasks behind an ordered dead letter
+        those that give the same name instead of True. ``if_dead``: whether the tasks behind an ordered dead letter
         "wait" (the default) or "run". ``unique``: a submit adds no run while a task of its value is "waiting", or
         "unfinished". ``debounce``: only the newest task of a value runs, when none has come for so long, or after
         ``debounce_max`` (by default ten times as long). Without ``per``, all arguments together are the value of
@@ -382,14 +382,15 @@ class App:
         return self._told(function, ON_DEAD)
 
     def on_held(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
-        """Like ``on_dead``, for each task that may have run and waits for a person."""
+        """Like ``on_dead``, for each task in doubt that waits for a person."""
         return self._told(function, ON_HELD)
 
     def on_cancelled(self, function: Callable[[Letter], Any]) -> Callable[[Letter], Any]:
         """Like ``on_dead``, for each task that a person or a program has cancelled; not for tasks that expire,
         or dead letters that are closed.
 
-        Its handler also gets a task if the cancel came too late. It then does not call ``function``.
+        ``function`` is not called if the cancellation came too late to stop the task. Lists may still show a task
+        "on_cancelled" then, which does nothing.
         """
         return self._told(function, ON_CANCELLED)
 

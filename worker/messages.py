@@ -161,7 +161,7 @@ TOO_LATE = "it came too late for the limit under which it was claimed"
 
 def ttr_text(ttr_ms: int) -> str:
     """Returns the words for the limit that a task has exceeded, with the option that sets it."""
-    return f"its time to run (ttr={ttr_ms / 1000:.10g}s)"
+    return f"its time limit (time_limit={ttr_ms / 1000:.10g}s)"
 
 
 class Ended(IntEnum):

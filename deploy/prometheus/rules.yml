@@ -66,19 +66,19 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $value }} tasks may have run, and only a person can tell"
-          runbook: docs/operate/runbook.md#suspects
+          summary: "{{ $labels.cluster }}: {{ $value }} tasks are in doubt, and a person must resolve them"
+          runbook: docs/operate/runbook.md#tasks-in-doubt
       - alert: OncekeeperSuspectsForgotten
         expr: time() - min by (cluster) (oncekeeper_oldest_held_timestamp_seconds) > 4 * 3600
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: a suspect waits for a person for {{ $value | humanizeDuration }}"
-          runbook: docs/operate/runbook.md#suspects
+          summary: "{{ $labels.cluster }}: a task in doubt has waited for a person for {{ $value | humanizeDuration }}"
+          runbook: docs/operate/runbook.md#tasks-in-doubt
       - alert: OncekeeperPartitionBlocked
         expr: sum by (cluster) (oncekeeper_partitions_blocked) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.cluster }}: the log deleted tasks unread; {{ $value }} partitions wait for your word"
+          summary: "{{ $labels.cluster }}: the log deleted tasks unread; {{ $value }} partitions wait for a person"
           runbook: docs/operate/runbook.md#a-partition-waits-for-a-person
       - alert: OncekeeperBacklogGrows
         expr: |
@@ -147,8 +147,8 @@ groups:
         expr: sum by (cluster, handler) (oncekeeper:killed_at_ttr:increase10m) > 0.5
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.handler }} was killed at its time-to-run {{ $value | printf \"%.0f\" }} times"
-          runbook: docs/operate/runbook.md#tasks-killed-at-their-time-to-run
+          summary: "{{ $labels.cluster }}: {{ $labels.handler }} was killed at its time limit {{ $value | printf \"%.0f\" }} times"
+          runbook: docs/operate/runbook.md#tasks-that-hit-their-time-limit
       - alert: OncekeeperHistoryBehind
         expr: time() - min by (cluster, node) (oncekeeper_history_unshipped_timestamp_seconds) > 900
         for: 5m
@@ -167,7 +167,7 @@ groups:
             unless on (cluster, schedule) last_over_time(oncekeeper_schedule_missed_total[1w] offset 1h)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: schedule {{ $labels.schedule }} missed a firing"
+          summary: "{{ $labels.cluster }}: schedule {{ $labels.schedule }} missed a run"
           runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
       - alert: OncekeeperDiskFills
         expr: |
@@ -190,5 +190,5 @@ groups:
         expr: min by (cluster, node) (oncekeeper_certificate_expiry_timestamp_seconds) - time() < 21 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cluster }}: the certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.cluster }}: the certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/operate/security.md#how-to-renew-and-change

@@ -71,7 +71,7 @@ tests:
             exp_annotations:
               summary: "c: n1 needs 496ms to sync its journal"
               runbook: docs/operate/runbook.md#a-slow-or-overloaded-node
-  - name: suspects that wait for a person, for a while and for hours
+  - name: tasks in doubt that wait for a person, for a while and for hours
     interval: 5m
     input_series:
       - {series: 'oncekeeper_ledger_tasks{cluster="c",node="n1",state="held"}', values: '0x1 2x80'}
@@ -84,16 +84,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: "c: 2 tasks may have run, and only a person can tell"
-              runbook: docs/operate/runbook.md#suspects
+              summary: "c: 2 tasks are in doubt, and a person must resolve them"
+              runbook: docs/operate/runbook.md#tasks-in-doubt
       - {eval_time: 4h, alertname: OncekeeperSuspectsForgotten, exp_alerts: []}
       - eval_time: 5h
         alertname: OncekeeperSuspectsForgotten
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: "c: a suspect waits for a person for 4h 50m 0s"
-              runbook: docs/operate/runbook.md#suspects
+              summary: "c: a task in doubt has waited for a person for 4h 50m 0s"
+              runbook: docs/operate/runbook.md#tasks-in-doubt
   - name: a partition whose tasks were deleted unread
     interval: 1m
     input_series:
@@ -105,7 +105,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: "c: the log deleted tasks unread; 1 partitions wait for your word"
+              summary: "c: the log deleted tasks unread; 1 partitions wait for a person"
               runbook: docs/operate/runbook.md#a-partition-waits-for-a-person
   - name: a backlog that drains within the hour is silent, one that does not is told
     interval: 1m
@@ -195,7 +195,7 @@ tests:
             exp_annotations:
               summary: "c: tasks will not move without a person (cause: outbox)"
               runbook: docs/operate/runbook.md#tasks-that-are-stuck
-  - name: the first dead letter is told, because its series was there with 0; so is a task killed at its time-to-run
+  - name: the first dead letter is told, because its series was there with 0; so is a task killed at its time limit
     interval: 1m
     input_series:
       - {series: 'oncekeeper_attempts_total{cluster="c",node="n1",queue="q",handler="h",ending="dead"}', values: '0x5 1x30'}
@@ -216,8 +216,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, handler: h}
             exp_annotations:
-              summary: "c: h was killed at its time-to-run 1 times"
-              runbook: docs/operate/runbook.md#tasks-killed-at-their-time-to-run
+              summary: "c: h was killed at its time limit 1 times"
+              runbook: docs/operate/runbook.md#tasks-that-hit-their-time-limit
   - name: the same ledger on a small node and on a large one
     interval: 1m
     input_series:
@@ -246,7 +246,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, handler: bad}
             exp_annotations: {summary: "c: 10% of bad fail", runbook: docs/operate/runbook.md#dead-letters}
-  - name: a schedule that missed a firing, a full disk, a certificate that ends, history that waits
+  - name: a schedule that missed a run, a full disk, a certificate that ends, history that waits
     interval: 1m
     input_series:
       - {series: 'oncekeeper_schedule_missed_total{cluster="c",node="n1",schedule="morning"}', values: '0x5 1x30'}
@@ -265,7 +265,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, schedule: morning}
             exp_annotations:
-              summary: "c: schedule morning missed a firing"
+              summary: "c: schedule morning missed a run"
               runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
       - {eval_time: 15m, alertname: OncekeeperHistoryBehind, exp_alerts: []}
       - eval_time: 25m
@@ -288,7 +288,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node: n1}
             exp_annotations:
-              summary: "c: the certificate of n1 ends in 10d 0h 0m 0s"
+              summary: "c: the certificate of n1 expires in 10d 0h 0m 0s"
               runbook: docs/operate/security.md#how-to-renew-and-change
   - name: a series that appears with its value counts with all of it
     interval: 1m
@@ -309,8 +309,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, handler: h}
             exp_annotations:
-              summary: "c: h was killed at its time-to-run 2 times"
-              runbook: docs/operate/runbook.md#tasks-killed-at-their-time-to-run
+              summary: "c: h was killed at its time limit 2 times"
+              runbook: docs/operate/runbook.md#tasks-that-hit-their-time-limit
       - eval_time: 11m
         alertname: OncekeeperFailureRate
         exp_alerts:
@@ -358,10 +358,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, schedule: morning}
             exp_annotations:
-              summary: "c: schedule morning missed a firing"
+              summary: "c: schedule morning missed a run"
               runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
       - {eval_time: 250m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
-  - name: a new schedule that has missed a firing before its first scrape
+  - name: a new schedule that has missed a run before its first scrape
     interval: 5m
     input_series:
       - {series: 'oncekeeper_start_time_seconds{cluster="c",node="n1"}', values: '0x40'}
@@ -372,7 +372,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, schedule: new}
             exp_annotations:
-              summary: "c: schedule new missed a firing"
+              summary: "c: schedule new missed a run"
               runbook: docs/operate/runbook.md#a-schedule-missed-a-firing
       - {eval_time: 150m, alertname: OncekeeperScheduleMissed, exp_alerts: []}
   - name: Prometheus finds no node

@@ -32,10 +32,11 @@ from oncekeeper.text.lists import items_in
 
 class TasksQuery(LocalQuery):
     state: Annotated[
-        Literal["", State, "blocked", "paused", "retrying"],
+        Literal["", State, "blocked", "paused", "retrying", "in-doubt"],
         Meta(
             description="only tasks that are in this state now. Waiting tasks are blocked if a task before them "
-            "failed, or else paused if their queue is; delayed ones are retrying if an attempt failed"
+            "failed, or else paused if their queue is; delayed ones are retrying if an attempt failed. "
+            "`in-doubt` is the same as `suspect`"
         ),
     ] = ""
     queue: Annotated[Text, Meta(description="only this queue")] = ""
@@ -75,7 +76,9 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
     attempt. Continue while there is a `next`, even after an empty page.
     """
     wanted = msgspec.convert(query, WantedTasks, from_attributes=True)
-    if query.state in PART_OF:
+    if query.state == "in-doubt":
+        wanted = msgspec.structs.replace(wanted, state="suspect")
+    elif query.state in PART_OF:
         wanted = msgspec.structs.replace(wanted, state=PART_OF[query.state], shown_as=query.state)
     if query.uncopied and not query.local:
         raise ApiError(400, "uncopied: needs local=1", "uncopied")
@@ -87,7 +90,7 @@ async def get_tasks(node: NodeApi, request: web.Request, query: TasksQuery) -> T
     def path(after: str, uncopied: bool) -> str:
         ours = ("after", "local", "uncopied", "arguments", "text", "key")
         same = {name: text for name, text in request.query.items() if name not in ours}
-        if wanted.shown_as:
+        if wanted.state != query.state:
             same["state"] = wanted.state  # nodes of earlier releases know only this word
         if uncopied:
             same["uncopied"] = "1"

@@ -49,7 +49,7 @@ CAUSES: Final = {
     "frozen": Advice(
         "A task holds up the others in its worker process",
         "Stop it with `oncekeeper task cancel ID --running`, or kill the process; the other tasks that run in it "
-        "are then in doubt. Give its handler `isolate=True`, or a `ttr`.",
+        "are then in doubt. Give its handler `isolate=True`, or a `time_limit`.",
     ),
     "overdue": Advice(
         "Tasks have outrun their time, and do not end",
@@ -57,11 +57,11 @@ CAUSES: Final = {
     ),
     "lengthy": Advice(
         "Tasks without a time limit run far longer than usual",
-        "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `ttr`.",
+        "If one hangs, stop it with `oncekeeper task cancel ID --running`, and give its handler a `time_limit`.",
     ),
     "ttr": Advice(
-        "Tasks are stopped at their time to run again and again",
-        'If they need longer, raise `ttr`, or set ttr="none". If they hang, give their calls a timeout.',
+        "Tasks are stopped at their time limit again and again",
+        'If they need longer, raise `time_limit`, or set it to "none". If they hang, give their calls a timeout.',
     ),
     "program": Advice("No program fetches tasks", "Start a program that pulls them."),
     "elsewhere": Advice(
@@ -82,7 +82,7 @@ CAUSES: Final = {
     ),
     "doubt_first": Advice(
         "Tasks in doubt hold back the later tasks of their values",
-        "Find out whether it took effect, and say so with `oncekeeper suspect rule ID`.",
+        "Find out whether it took effect, and say so with `oncekeeper in-doubt resolve ID`.",
     ),
     "long_first": Advice(
         "Tasks have held back the later tasks of their values for long",

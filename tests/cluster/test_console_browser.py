@@ -146,7 +146,7 @@ def test_a_person_opens_the_link_finds_a_task_in_doubt_and_rules_on_it(
     with browser(complaints) as page:
         page.goto(link)
         expect(page.get_by_role("heading", name="One thing needs you")).to_be_visible()
-        page.get_by_role("button", name="Decide").click()
+        page.get_by_role("button", name="Resolve").click()
         expect(page.get_by_role("button", name=WHOM)).to_be_visible()
         page.get_by_label("How do you know?").fill("dora says that it rang")
         page.keyboard.press("Tab")  # out of the text

@@ -170,7 +170,7 @@ def test_a_task_that_hangs_is_reported_once_and_those_behind_it_are_not(cluster)
     assert [each.result(timeout=60) for each in behind] == [*range(1, 10)]
 
     client.submit_many("remote.late", [{"number": n} for n in range(3)], queue="fresh")
-    wait_need(cluster, "Tasks are stopped at their time to run again and again", "remote.late 3 times")
+    wait_need(cluster, "Tasks are stopped at their time limit again and again", "remote.late 3 times")
 
 
 @pytest.mark.nightly

@@ -107,7 +107,7 @@ def test_tasks_without_a_limit_that_hang_are_shown_and_can_be_stopped(folder: Pa
 
 
 def test_tasks_that_are_stopped_at_their_time_name_the_option_everywhere(folder: Path) -> None:
-    words = "its time to run (ttr=0.1s)"
+    words = "its time limit (time_limit=0.1s)"
     handles = importlib.import_module("timed_letters").newsletter.submit_many([()] * 3)
     for handle in handles:
         with pytest.raises(TaskFailed) as failed:

@@ -212,7 +212,7 @@ async def test_filters_hold_for_suspects_and_cancelled_tasks(node: FakeNode, cal
     for path in ("3/cancel", "4/cancel", "5/cancel", "4/retry", "4/cancel"):
         await call.post(f"/v1/tasks/{path}")
     expected = {
-        "state=suspect": ["1", "2"], "state=suspect&queue=mail": ["2"], "state=suspect&handler=other": [],
+        "state=suspect": ["1", "2"], "state=in-doubt&queue=mail": ["2"], "state=suspect&handler=other": [],
         "state=suspect&error=BANK": ["1"], "state=suspect&until=2020-01-01T00:00:00Z": [],
         "state=cancelled": ["4", "5", "3"], "state=cancelled&queue=default": ["3"],
         "state=cancelled&handler=other": [], "state=cancelled&error=bank": [],

@@ -76,7 +76,7 @@ async def test_an_interpreter_that_is_held_for_ever_is_killed_at_its_time_to_run
         one = body(path=str(effects))
         ends = await it.run("bad.hold_interpreter", one, one)
         assert [end.ended for end in ends] == [TIMED_OUT, NOT_STARTED]
-        assert ends[0].error == "killed at its time to run (ttr=0.3s)"
+        assert ends[0].error == "killed at its time limit (time_limit=0.3s)"
         assert len(lines(effects)) == 1
         await eventually_async("the worker is gone", lambda: not is_running(int(lines(effects)[0])))
         assert [event.killed_for for event in await ended_workers(it)] == ["ttr"]

@@ -147,7 +147,7 @@ async def test_a_task_that_is_out_of_time_waits_for_what_it_has_started_and_not_
         tidy = [it.submit(f"limits.{name}", [b"{}"], start=9, ttr_ms=500) for name in ("call", "spin")]
         for number in tidy:
             (end,) = await it.ends(number, 1)
-            assert (end.ended, end.error) == (Ended.TIMED_OUT, "stopped at its time to run (ttr=0.5s)")
+            assert (end.ended, end.error) == (Ended.TIMED_OUT, "stopped at its time limit (time_limit=0.5s)")
         assert leaving not in it.ended
         left.touch()
         assert [end.ended for end in await it.ends(leaving, 2)] == [Ended.TIMED_OUT] * 2

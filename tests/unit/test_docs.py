@@ -48,7 +48,7 @@ def blocks(path, kind):
 
 def anchors(path):
     """As GitHub makes them: lower case, punctuation dropped, blanks as hyphens."""
-    headings = re.findall(r"^#+ (.*)$", path.read_text("utf-8"), re.M)
+    headings = re.findall(r'^(?:#+ |<a id=")(.*?)(?:"></a>)?$', path.read_text("utf-8"), re.M)
     return {re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-") for text in headings}
 
 

@@ -29,7 +29,7 @@ LIMITS: dict[str, int | str] = {
     "bytes of a key": "message.envelope:KEY_TEXT_BYTES_MAX",
     "ids in `after`": "message.envelope:AFTER_MAX",
     "retries": "handlers:RETRIES_MAX",
-    "time to run": "message.envelope:TTR_MS_MAX",
+    "time limit": "message.envelope:TTR_MS_MAX",
     "a delay": "message.times:DUE_MS_MAX",
     "the wait": "retries:AFTER_MS_MAX",
     "tasks in one `together`": "submits.owned:TOGETHER_MAX",

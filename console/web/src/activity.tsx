@@ -19,7 +19,7 @@ interface Deed {
 }
 
 const ACTIONS: Record<string, string> = {
-  rule: "decide",
+  rule: "resolve",
   fire: "run now",
   limits: "edit limits",
   "put aside": "snooze",

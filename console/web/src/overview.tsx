@@ -173,7 +173,7 @@ function Go({ to, kind = "", children = "View" }: { to: string; kind?: string; c
 function help(need: Need) {
   switch (need.kind) {
     case "suspects":
-      return <Go to="suspects" kind="main">Decide</Go>;
+      return <Go to="suspects" kind="main">Resolve</Go>;
     case "cause":
     case "dead": {
       const line = write({ state: "dead", cause: need.search });

@@ -1,4 +1,4 @@
-// The inbox of tasks that may have taken effect. Where only a person can know, the person rules here.
+// The inbox of tasks that may have taken effect. Where only a person can know, the person resolves them here.
 import { signal } from "@preact/signals";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, post } from "./api";
@@ -21,20 +21,20 @@ interface Page {
   held: number;
 }
 
-/** Ruled here, and perhaps not yet carried out: they are out of the list, unless the ruling is taken back. */
-const ruled = signal<Set<string>>(new Set());
+/** Resolved here, and perhaps not yet carried out: they are out of the list, unless the person undoes it. */
+const resolved = signal<Set<string>>(new Set());
 const nameOf = (one: Suspect) => `${one.id}@${one.fence}`;
 
 export function Suspects() {
   const asked = useAsked(() => get<Page>("v1/suspects", { limit: PAGE }), "suspects", AGAIN_MS);
   const [chosen, choose] = useState<string[]>([]);
   const page = asked.value;
-  const open = page?.suspects.filter((one) => !ruled.value.has(nameOf(one))) ?? [];
+  const open = page?.suspects.filter((one) => !resolved.value.has(nameOf(one))) ?? [];
   const held = open.filter((one) => one.held);
   const asking = open.filter((one) => !one.held);
   const named = place.value.query.get("id");
-  // A person who came to decide on one task must not find another one in its place.
-  const isAbsent = named && !held.some((one) => one.id === named) && ![...ruled.value].some((name) => name.startsWith(`${named}@`));
+  // A person who came to resolve one task must not find another one in its place.
+  const isAbsent = named && !held.some((one) => one.id === named) && ![...resolved.value].some((name) => name.startsWith(`${named}@`));
   const first = isAbsent ? undefined : (held.find((one) => one.id === named) ?? held[0]);
   const picked = held.filter((one) => chosen.includes(nameOf(one)));
   const on = picked.length ? picked : first ? [first] : [];
@@ -63,7 +63,7 @@ export function Suspects() {
     <>
       <Trouble text={asked.error} />
       <h1>{count ? `${tasks(count)} in doubt need${count === 1 ? "s" : ""} your decision` : "No task needs your decision"}</h1>
-      {unlisted > 0 && <p class="soft">{number(unlisted)} of them are not listed yet. They appear when you have decided on these.</p>}
+      {unlisted > 0 && <p class="soft">{number(unlisted)} of them are not listed yet. They appear when you have resolved these.</p>}
       {isAbsent && !on.length && (
         <p>
           Task <Id id={named} /> is not in this list. Its page tells its present state.
@@ -114,7 +114,7 @@ export function Suspects() {
             </section>
           )}
         </div>
-        {on[0] && <Ruling on={on} key={on.map(nameOf).join()} />}
+        {on[0] && <Resolution on={on} key={on.map(nameOf).join()} />}
       </div>
     </>
   );
@@ -150,14 +150,14 @@ function groups(held: Suspect[]): [string, Suspect[]][] {
   return [...found];
 }
 
-function Ruling({ on }: { on: Suspect[] }) {
+function Resolution({ on }: { on: Suspect[] }) {
   const box = useRef<HTMLInputElement>(null);
   const [isMissing, setMissing] = useState(false);
   const one = on[0] as Suspect;
   const claims = { ids: on.map((each) => each.id), fences: on.map((each) => each.fence) };
   const asked = useAsked(() => getTask(one.id), one.id, AGAIN_MS);
 
-  const rule = (verdict: "executed" | "not_executed") => {
+  const resolve = (verdict: "executed" | "not_executed") => {
     const why = box.current?.value.trim() ?? "";
     if (!why) {
       setMissing(true);
@@ -166,9 +166,9 @@ function Ruling({ on }: { on: Suspect[] }) {
     }
     const names = on.map(nameOf);
     const put = (isRuled: boolean) => {
-      const next = new Set(ruled.value);
+      const next = new Set(resolved.value);
       for (const name of names) isRuled ? next.add(name) : next.delete(name);
-      ruled.value = next;
+      resolved.value = next;
     };
     put(true);
     const many = on.length > 1;
@@ -199,7 +199,7 @@ function Ruling({ on }: { on: Suspect[] }) {
     setAsking(false);
   };
   const canCheck = on.every((each) => each.has_check) && on.length <= CHECKED_MAX;
-  useKeys({ e: () => rule("executed"), n: () => rule("not_executed"), c: () => canCheck && void check() });
+  useKeys({ e: () => resolve("executed"), n: () => resolve("not_executed"), c: () => canCheck && void check() });
 
   return (
     <div class="card ruling">
@@ -232,12 +232,12 @@ function Ruling({ on }: { on: Suspect[] }) {
         {isMissing && <span class="bad">Enter a reason first.</span>}
       </label>
       <div class="verdicts">
-        <Act onClick={() => rule("executed")} k="e">
+        <Act onClick={() => resolve("executed")} k="e">
           <Shape of="executed" />
           <b>It took effect</b>
           <span>It counts as executed, and never runs again</span>
         </Act>
-        <Act onClick={() => rule("not_executed")} k="n">
+        <Act onClick={() => resolve("not_executed")} k="n">
           <Shape of="again" />
           <b>It did not</b>
           <span>It runs again, as attempt {one.attempt + 1}</span>

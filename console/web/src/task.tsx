@@ -105,7 +105,7 @@ function Actions({ task, again }: { task: Task; again: () => void }) {
     <div class="acts">
       {task.state === "suspect" && task.held && (
         <Act kind="main" onClick={() => go(`suspects?id=${id}`)}>
-          Decide
+          Resolve
         </Act>
       )}
       {canRetry && (

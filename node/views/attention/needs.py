@@ -139,7 +139,7 @@ def can_be_gone(name: str, is_fresh: bool, do_all_answer: bool) -> bool:
 COMMANDS = {
     "quorum": "oncekeeper nodes",
     "partition": "oncekeeper queue skip {search}",
-    "suspects": "oncekeeper suspect list",
+    "suspects": "oncekeeper in-doubt list",
     "stuck": "oncekeeper why {search}",
     "outbox": "SELECT * FROM oncekeeper_outbox ORDER BY number",
     "cause": "oncekeeper task list --state dead --cause {search}",

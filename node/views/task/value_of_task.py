@@ -194,7 +194,7 @@ def _remedy(task_id: TaskId, now: TaskState) -> str:
     name = id_text(task_id)
     if now.state == "dead":
         return f"It goes on after `oncekeeper task retry {name}`, or `oncekeeper task close {name}`."
-    return f"It goes on after `oncekeeper suspect rule {name}`." if now.held_by else ""
+    return f"It goes on after `oncekeeper in-doubt resolve {name}`." if now.held_by else ""
 
 
 def _holds(place: ValuePlace, now: TaskState, text: str) -> str:

@@ -400,7 +400,7 @@ def _suspect(facts: Facts) -> Iterable[str]:
     now = facts.standing
     if now.held_by:
         why = f" ({first_line(now.held_reason)})" if now.held_reason else ""
-        command = f"oncekeeper suspect rule {id_text(facts.id)}"
+        command = f"oncekeeper in-doubt resolve {id_text(facts.id)}"
         yield f"It is in doubt, and a person has to decide{why}: it waits for `{command}`."
         return
     asked = (

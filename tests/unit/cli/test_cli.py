@@ -62,14 +62,14 @@ def test_with_json_there_is_one_document_and_nothing_else(asking):
 def test_attention_names_each_need_with_its_command(asking, capsys):
     suspects = {
         "title": "2 tasks may have run",
-        "command": "oncekeeper suspect list",
+        "command": "oncekeeper in-doubt list",
         "detail": "",
         "since": 850_000,
     }
     with serving({"GET /v1/attention": (200, {"needs": [suspects]})}) as node:
         asking("attention", nodes=[node])
         assert run(["attention"]) == 0
-    assert capsys.readouterr().out == "2 tasks may have run (for 14m)\n    oncekeeper suspect list\n"
+    assert capsys.readouterr().out == "2 tasks may have run (for 14m)\n    oncekeeper in-doubt list\n"
 
 
 def test_all_dead_tasks_of_a_cause_are_retried_page_by_page(asking):

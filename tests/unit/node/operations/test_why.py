@@ -135,7 +135,7 @@ CASES: dict[str, tuple[Facts, list[str]]] = {
             "The owner of its partition left it for a person to decide at 2026-05-28 20:26:45.000 UTC (the"
             " check could not tell).",
             "It is in doubt, and a person has to decide (the check could not tell): it waits for `oncekeeper"
-            " suspect rule 17`.",
+            " in-doubt resolve 17`.",
         ],
     ),
     "failed, retried, dead": (
