@@ -128,9 +128,9 @@ gauge     ledger_tasks{state}                       tasks by state (the same on 
 histogram loop_lag_seconds                          how late the node's event loop wakes a timer, once a second
 gauge     memory_bytes                              memory of the node, without its workers
 gauge     memory_limit_bytes                        memory of the node's machine, or the limit of its container
-gauge     oldest_held_timestamp_seconds             since when a task in doubt has waited for a person; absent if
-none does gauge     oldest_waiting_timestamp_seconds{queue}   since when the oldest waiting task is due; absent if
-none waits gauge     partitions_blocked                        partitions that wait for `oncekeeper queue skip`
+gauge     oldest_held_timestamp_seconds             since when a task in doubt waits for a person; else absent
+gauge     oldest_waiting_timestamp_seconds{queue}   since when the oldest waiting task is due; absent if none waits
+gauge     partitions_blocked                        partitions that wait for `oncekeeper queue skip`
 histogram proposal_seconds                          how long the ledger took to answer a proposal
 gauge     queue_paused{queue}                       1 if a person has paused the queue (the same on all nodes)
 gauge     queue_running{queue}                      tasks that the node has claimed and that run
@@ -146,14 +146,14 @@ counter   refused_connections_total{reason}         Raft connections that the no
 gauge     remote_worker_slots{state release code}   tasks that those workers can run at once
 gauge     remote_worker_tasks{state release code}   tasks that those workers hold
 gauge     remote_workers{state release code}        remote workers of this node; the leader adds those out of reach
-counter   rulings_total{source verdict}             tasks in doubt that were resolved (the same on all nodes)
+counter   rulings_total{source verdict}             resolved tasks in doubt (the same on all nodes)
 counter   schedule_fired_total{schedule}            firings of schedules (the same on all nodes)
 counter   schedule_missed_total{schedule}           firings that `catch_up` left out (the same on all nodes)
 counter   schedule_skipped_total{schedule}          firings that `overlap` left out (the same on all nodes)
 gauge     schedule_held_seconds{schedule}           how long one task has held it back (the same on all nodes)
 gauge     start_time_seconds                        when the node started
 gauge     stored_bytes{store}                       size of the `log` (not Kafka), `history` and `postgres_history`
-counter   suspects_total{reason}                    tasks that were put in doubt (the same on all nodes)
+counter   suspects_total{reason}                    tasks put in doubt (the same on all nodes)
 gauge     takes_work                                1 if the node takes tasks
 histogram task_duration_seconds{handler}            how long tasks ran; short ones count with their batch's mean
 histogram task_lateness_seconds                     the same as task_wait_seconds, of delayed tasks only
