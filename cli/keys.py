@@ -20,7 +20,6 @@ from oncekeeper.cli.output import BadUsage, CliError, note, print_json, print_ta
 from oncekeeper.encryption.key_source import KEY_BYTES, PLAIN, Source, id_of_key, ring_text
 from oncekeeper.encryption.keyring import keys_in
 from oncekeeper.log.plugins import open_place, source_of
-from oncekeeper.log.port import SealingLog
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.containers import open_here
 from oncekeeper.node.cluster.directory import ClusterDirectory, refuse_nodeless
@@ -197,8 +196,7 @@ def _needed(cluster: ClusterDirectory, nodes: dict[str, dict[str, Any]]) -> dict
 def _heads(cluster: ClusterDirectory) -> Iterator[tuple[str, Iterator[bytes]]]:
     config = load_config(cluster.config_path(cluster.here[0]))
     with closing(open_place(msgspec.structs.replace(config.log_place, index_dir=None))) as log:
-        if isinstance(log, SealingLog):
-            yield "the task log", log.heads()
+        yield "the task log", log.heads()
     for name in cluster.here:
         if (path := cluster.node_dir(name) / "history.db").exists():
             with closing(HistoryFile(path)) as file:

@@ -135,7 +135,7 @@ class Node:
                 grace_ms=config.grace_ms,
                 grace_ms_max=config.grace_ms_max,
                 began_alone=len(config.peers) == 1,
-                delays=self.log.keeps_delayed,
+                delays=True,
                 served=config.served_queues,
                 tells_errors=not config.encryption_keys,
             ),
@@ -377,8 +377,6 @@ class Node:
         return ""
 
     def _check_queues(self) -> None:
-        if self.log.group is None and not self.log.moves_tasks:
-            raise WorkerStartError(f"queues: this is not possible with log={self.config.log}")
         partitions, nodes = self.log.partitions, len(self.config.peers)
         if self.log.group is None and partitions < nodes:
             rule = "otherwise a node may own none, and gets no tasks of its queues"

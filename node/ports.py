@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import DelayReads
 from oncekeeper.log.port import Item, TaskLog
 from oncekeeper.node.chaos_hooks import Recorder
 from oncekeeper.node.cluster.bundles import BundleStore
@@ -50,6 +51,9 @@ class Clock(Protocol):
 
 class LogReads(Protocol):
     """The methods of a TaskLog (oncekeeper/log/port.py) with which a node reads its partitions."""
+
+    @property
+    def delays(self) -> DelayReads: ...
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]: ...
 
@@ -131,16 +135,6 @@ class LogPart(Protocol):
     def partitions(self) -> int: ...
 
     @property
-    def keeps_delayed(self) -> bool:
-        """Whether the log can store delayed tasks. Otherwise they wait in memory."""
-        ...
-
-    @property
-    def moves_tasks(self) -> bool:
-        """Whether the log is a MovableLog (oncekeeper/log/port.py)."""
-        ...
-
-    @property
     def trouble(self) -> str:
         """What people must know about the log; "" if all is well."""
         ...
@@ -153,7 +147,7 @@ class LogPart(Protocol):
 
     @property
     def delay_index(self) -> DelayIndexPart | None:
-        """None if the node sees all delayed tasks at once, or if the log keeps none."""
+        """None if the node sees all delayed tasks at once."""
         ...
 
     def ask(
@@ -163,8 +157,7 @@ class LogPart(Protocol):
         failed: Callable[[LogUnusable], None],
     ) -> None:
         """Reads from the log. Then calls ``answer`` or ``failed`` on the event loop: before this returns if the
-        event loop reads the log directly (a file, or Kafka's buffers), else later, in the order of the calls. To
-        read delayed tasks, ``work`` passes its argument to ``store_of``."""
+        event loop reads the log directly (a file, or Kafka's buffers), else later, in the order of the calls."""
         ...
 
     def read(self, wanted: ReadSpan, answer: OnRead, failed: Callable[[LogUnusable], None]) -> None:

@@ -46,7 +46,6 @@ from oncekeeper.log.plugins import LogPlugin, plugin_of
 from oncekeeper.log.port import (
     KeyedLog,
     NarrowLog,
-    ResultLog,
     TaskLog,
     TooLarge,
     UnknownAppend,
@@ -385,7 +384,7 @@ class Client(TaskQueries, OwnedWrites):
         the task was executed, and then its handler may or may not have got that far. Always False on Kafka, and for
         a client that has only addresses, except in a remote worker."""
         marks = ids_of([mark_of(self.handle(task_id).task_id, "").id])
-        return self.has_marks and bool(self.with_log(lambda log: cast(ResultLog, log).kept_results(marks)))
+        return self.has_marks and bool(self.with_log(lambda log: log.kept_results(marks)))
 
     def queue_of(self, handler: str) -> str:
         """Returns the queue that the application declares for a handler.

@@ -11,7 +11,7 @@ import msgspec
 
 from oncekeeper.client import Client
 from oncekeeper.errors import LogUnusable, SubmitFailed
-from oncekeeper.log.port import ResultLog, TaskLog, TaskResult, TooLarge, UnknownAppend, Unsent
+from oncekeeper.log.port import TaskResult, TooLarge, UnknownAppend, Unsent
 
 AGAIN_S = 0.2
 DROPPED = "the result was dropped"  # the notes of workers say so, too
@@ -83,7 +83,7 @@ class ResultWriter:
         # two rows of one task in a statement.
         results = list({each.result.id: each.result for each in some}.values())
         try:
-            self._client().with_log(lambda log: self._keep(log, results))
+            self._client().with_log(lambda log: log.keep_results(results))
         except Exception as error:  # noqa: BLE001 - it goes to the task whose result has caused it
             is_too_large = isinstance(error, TooLarge)
             if not is_too_large and isinstance(error, Unsent | UnknownAppend | LogUnusable | SubmitFailed):
@@ -99,7 +99,3 @@ class ResultWriter:
         for each in some:
             each.is_over = True
         return True
-
-    def _keep(self, log: TaskLog, results: Sequence[TaskResult]) -> None:
-        if isinstance(log, ResultLog):  # otherwise the tasks after these learn that this log keeps none
-            log.keep_results(results)

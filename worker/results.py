@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -31,7 +31,7 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handlers import Handler
 from oncekeeper.log.finding import handlers_of
-from oncekeeper.log.port import ResultLog, TaskLog, TaskResult
+from oncekeeper.log.port import TaskLog, TaskResult
 from oncekeeper.retries import Retry
 from oncekeeper.submits.owned_records import OwnedStore, erase_notes, mark_of, noted
 from oncekeeper.submits.owned_writes import OUTAGE_S
@@ -109,7 +109,7 @@ class KeptResults:
             client = self._client
             if not client.has_marks:
                 return
-            batches = client.with_log(lambda log: noted(cast(ResultLog, log), task.id, fence))
+            batches = client.with_log(lambda log: noted(log, task.id, fence))
             if batches:
                 client.put_owned(batches, mark_of(task.id, task.handler) if with_mark else None, task)
 
@@ -120,7 +120,7 @@ class KeptResults:
         That check would find the effect of the next attempt, and would store the tasks of this one."""
         with suppress(NoCluster):
             if self._client.has_marks:
-                self._client.with_log(lambda log: erase_notes(cast(ResultLog, log), task))
+                self._client.with_log(lambda log: erase_notes(log, task))
 
     # --- the task after ---------------------------------------------------------------------------------------
 
@@ -218,8 +218,6 @@ def _typed(result: TaskResult, handler: Handler | None) -> Any:
 
 
 def _kept(ids: Ids, log: TaskLog) -> list[TaskResult]:
-    if not isinstance(log, ResultLog):
-        raise InvalidHandler(f"the task log ({type(log).__name__}) keeps no results")
     return log.kept_results(ids)
 
 

@@ -18,7 +18,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.generation import generations_of
 from oncekeeper.log.plugins import LogAddress, open_place, plugin_of
 from oncekeeper.log.port import LogMissing, UnknownAppend, Unsent
 from oncekeeper.message.times import wall_ms
@@ -85,13 +84,12 @@ def _working_nodes(place: LogAddress) -> list[str]:
     answer. The server's list of connections is less exact: it has machines that have vanished, and lacks those
     behind a pooler."""
     with suppress(LogMissing), closing(open_place(place)) as log:
-        store = generations_of(log)
-        if store is not None and (record := store.generation()) is not None:
-            asked = store.put_generation(replace(record, asked=record.asked + 1)).asked
+        if (record := log.generation()) is not None:
+            asked = log.put_generation(replace(record, asked=record.asked + 1)).asked
             until = time.monotonic() + ANSWER_S
             while time.monotonic() < until:
                 time.sleep(0.2)
-                number, address = (store.generation() or record).answered
+                number, address = (log.generation() or record).answered
                 if number >= asked:
                     return [address]
             if record.ledger_version >= ANSWERS_SINCE:

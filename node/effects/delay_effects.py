@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_up_to, store_of
+from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_up_to
 from oncekeeper.log.port import Appended
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
@@ -26,7 +26,7 @@ from oncekeeper.node.coordinator.waiting.resumed import is_look
 from oncekeeper.node.coordinator.waiting.value_store import ALL, load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
-from oncekeeper.node.ports import Clock, LogPart
+from oncekeeper.node.ports import Clock, LogPart, LogReads
 
 _log = logging.getLogger("oncekeeper.node")
 
@@ -149,8 +149,8 @@ class DelayEffects:
             lambda error: self._failed(effect, error),
         )
 
-    def _answer(self, log: object, effect: m.StoreRead | m.Defer | m.MoveDelayed | m.EnqueueDue) -> m.Event:
-        store = store_of(log)
+    def _answer(self, log: LogReads, effect: m.StoreRead | m.Defer | m.MoveDelayed | m.EnqueueDue) -> m.Event:
+        store = cast(DelayStore, log.delays)  # effects that write come with the whole log
         if isinstance(effect, m.LoadLines):
             return load_open_lines(store, effect, self._locked)
         if isinstance(effect, _DUE):

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import DelayReads, delays_of
+from oncekeeper.log.delay_port import DelayReads
 from oncekeeper.log.plugins import LogAddress, LogPlugin
-from oncekeeper.log.port import Item, MovableLog, TaskLog, UnknownAppend
+from oncekeeper.log.port import Item, TaskLog, UnknownAppend
 from oncekeeper.node.ports import DelayIndexPart, GroupPart, LogNews, OnRead, ReadSpan
 
 T = TypeVar("T")
@@ -44,14 +44,6 @@ class NearLog:
     @property
     def partitions(self) -> int:
         return int(self.reader.partitions)
-
-    @property
-    def keeps_delayed(self) -> bool:
-        return delays_of(self.reader) is not None
-
-    @property
-    def moves_tasks(self) -> bool:
-        return isinstance(self.reader, MovableLog)
 
 
 class LogThread(NearLog):
@@ -84,11 +76,10 @@ class LogThread(NearLog):
 class GroupReader:
     """Reads this node's partitions from the group's buffers, and all delayed tasks from their index."""
 
-    def __init__(self, group: Any, partitions: int, delays: DelayReads | None) -> None:
+    def __init__(self, group: Any, partitions: int, delays: DelayReads) -> None:
         self._group = group
         self.partitions = partitions
         self.delays = delays
-        """None if the log keeps no delayed tasks."""
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
         items: list[Item] = self._group.read(partition, offset, tasks_max, bytes_max)
@@ -145,20 +136,6 @@ class _TwoThreads:
         return await self._reader.start(work)
 
 
-class _Committing:
-    """A TaskLog that commits positions through the group: only a member may, and only for its own partitions."""
-
-    def __init__(self, log: TaskLog, group: Any) -> None:
-        self._log = log
-        self._group = group
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._log, name)
-
-    def commit(self, positions: Mapping[int, int]) -> None:
-        self._group.commit(positions)
-
-
 class FollowedIndex:
     """DelayIndexPart over a follower of the log's delayed tasks."""
 
@@ -205,22 +182,19 @@ class GroupLog(_TwoThreads, NearLog):
         self._member = group
         self.group: GroupPart = group
         # One follower for all handles: it writes the index, and they read it.
-        follow = getattr(plugin, "delays", None)
-        self._follower: Any = follow(place) if follow is not None else None
-        self._delays = self._follower.reads() if self._follower is not None else None
+        self._follower = cast(Any, plugin).delays(place)
+        self._delays = self._follower.reads()
         self.reader = GroupReader(group, place.partitions, self._delays)
-        self._writer = _Handle(
-            "log", lambda: cast(TaskLog, _Committing(self._keeping(plugin.open(place, create=True)), group))
-        )
-        self._reader = _Handle("look", lambda: self._keeping(plugin.open(place, create=False)))
-        self.delay_index: DelayIndexPart | None = None
-        if self._follower is not None:
-            self.delay_index = FollowedIndex(self._follower, group, self.look)
-            self._follower.start()
+        self._writer = _Handle("log", lambda: self._as_member(plugin.open(place, create=True)))
+        self._reader = _Handle("look", lambda: self._as_member(plugin.open(place, create=False)))
+        self.delay_index: DelayIndexPart = FollowedIndex(self._follower, group, self.look)
+        self._follower.start()
 
-    def _keeping(self, log: Any) -> Any:
-        if self._follower is not None:
-            log.keep_delayed(self._follower)
+    def _as_member(self, log: Any) -> Any:
+        log.keep_delayed(self._follower)
+        log.commit = (
+            self._member.commit
+        )  # only a member of the group may commit, and only for its own partitions
         return log
 
     @property
@@ -231,10 +205,8 @@ class GroupLog(_TwoThreads, NearLog):
         self._member.close()
         self._writer.close()
         self._reader.close()
-        if self._delays is not None:
-            self._delays.close()
-        if self._follower is not None:
-            self._follower.close()
+        self._delays.close()
+        self._follower.close()
 
 
 class RemoteLog(_TwoThreads):
@@ -245,7 +217,6 @@ class RemoteLog(_TwoThreads):
     """
 
     group: GroupPart | None = None
-    keeps_delayed = moves_tasks = True
 
     def __init__(self, plugin: LogPlugin, place: LogAddress, news: LogNews) -> None:
         self.partitions = place.partitions

@@ -17,7 +17,7 @@ from typing import Any, assert_never
 from attrs import define, field
 
 from oncekeeper.dedup.claims import cut
-from oncekeeper.log.port import MovableLog, ParkedTask, TaskLog
+from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
@@ -221,7 +221,7 @@ class Performer:
         self.feed(m.WasParked(ticket))
 
     async def _forward(self, ticket: int, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
-        await self._log.run(lambda log: _append_to(log, tasks))
+        await self._log.run(lambda log: log.append_to(tasks))
         self._wake({partition for partition, _ in tasks})
         self.feed(m.Forwarded(ticket))
 
@@ -280,9 +280,3 @@ def _granted(effect: m.Propose, answers: tuple[Answer, ...]) -> Iterator[TaskSli
             yield from (
                 part for part, span in share_out(pieces, answer.spans) if span.outcome is Outcome.GRANTED
             )
-
-
-def _append_to(log: TaskLog, tasks: tuple[tuple[int, TaskBatch], ...]) -> None:
-    if not isinstance(log, MovableLog):
-        raise TypeError(f"{type(log).__name__} moves no tasks")  # the node does not start with such a log
-    log.append_to(tasks)

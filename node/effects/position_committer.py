@@ -6,7 +6,6 @@ import asyncio
 
 from attrs import define
 
-from oncekeeper.log.delay_port import store_of
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.retrying_log import RetryingLog
@@ -37,7 +36,7 @@ class PositionCommitter:
         # owner finds such a row only by reading its task again.
         if drops:
             self._crash.reached("before_drop")
-            await self._log.run(lambda log: store_of(log).drop(drops))
+            await self._log.run(lambda log: log.delays.drop(drops))
             self._crash.reached("after_drop")
         if positions:
             self._crash.reached("before_commit")

@@ -32,7 +32,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, DelayStore, LogPosition, delays_of, fetch_heads
+from oncekeeper.log.delay_port import Delayed, DelayStore, LogPosition, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog, Undecodable, UnknownAppend, Unsent
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome
@@ -150,11 +150,8 @@ class DelayCleaner:
         """Asks the store, in the log's thread. An error ends this pass, because the next pass may do the work."""
 
         def asked(log: TaskLog) -> T | _Unreadable:
-            store = delays_of(log)
-            if store is None:
-                return _Unreadable("this log keeps no delayed tasks")
             try:
-                return question(store)
+                return question(log.delays)
             except (LogUnusable, Unsent, UnknownAppend) as error:
                 return _Unreadable(str(error))
 

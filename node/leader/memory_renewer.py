@@ -29,11 +29,10 @@ from attrs import define, field
 from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
 from oncekeeper.errors import InvalidTask, LogUnusable
-from oncekeeper.log.children import ChildLog, children_of, link_ids, list_id, mark_ids
-from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
+from oncekeeper.log.children import children_of, link_ids, list_id, mark_ids
+from oncekeeper.log.delay_port import Delayed, fetch_heads
 from oncekeeper.log.port import (
     LOADED_AT_ONCE,
-    AgingLog,
     Fetched,
     OnceLog,
     TaskLog,
@@ -110,8 +109,7 @@ class MemoryRenewer:
         def page(
             partition: int, after: Delayed | None, log: TaskLog
         ) -> tuple[list[Delayed], list[TaskBatch]]:
-            if (store := delays_of(log)) is None:
-                return [], []
+            store = log.delays
             rows = store.due((partition,), _FOR_EVER_MS, after, PAGE_ROWS)
             return rows, [item.batch for _, item in fetch_heads(store, rows) if isinstance(item, Fetched)]
 
@@ -186,13 +184,12 @@ class MemoryRenewer:
             tasks.add(each.ids for each in children.listed)
 
     def _renew_lists(self, tasks: list[TaskId], leads: Mapping[TaskId, TaskId], log: TaskLog) -> None:
-        if isinstance(log, ChildLog):
-            ids = dict.fromkeys((*tasks, *leads.values()))
-            records = ids_of((*map(list_id, ids), *link_ids(leads)))
-            if old := log.kept_lists(records, self._old_before_ms()):
-                log.keep_lists(old)
-            if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
-                self._renew_results(ids_of(mark_ids(ids)), log)
+        ids = dict.fromkeys((*tasks, *leads.values()))
+        records = ids_of((*map(list_id, ids), *link_ids(leads)))
+        if old := log.kept_lists(records, self._old_before_ms()):
+            log.keep_lists(old)
+        if isinstance(log, OnceLog):  # a mark may be all that tells of children without a list
+            self._renew_results(ids_of(mark_ids(ids)), log)
 
     def _old_before_ms(self) -> int:
         """Results are deleted by the wall clock, which also runs while the cluster is down. So we renew early."""
@@ -211,8 +208,6 @@ class MemoryRenewer:
             self._failure = error
 
     def _renew_results(self, ids: Ids, log: TaskLog) -> None:
-        if not isinstance(log, AgingLog):
-            return
         old: list[TaskResult] = []
         size = 0
         for some in _parts(ids, LOADED_AT_ONCE):
@@ -226,7 +221,7 @@ class MemoryRenewer:
             log.keep_results(old)
 
     def _renew_records(self, tasks: Sequence[tuple[TaskId, int]], log: TaskLog) -> None:
-        if isinstance(log, OnceLog) and isinstance(log, AgingLog):  # other logs have no such records
+        if isinstance(log, OnceLog):  # other logs have no such records
             for ids in _parts(record_ids(log, tasks)):
                 self._renew_results(ids, log)
 

@@ -21,7 +21,7 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, ids_of, united
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.children import ChildLog, children_of, links_of
+from oncekeeper.log.children import children_of, links_of
 from oncekeeper.log.port import TaskLog, UnknownAppend, Unsent
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.ports import LogPart
@@ -100,5 +100,4 @@ class MergeLister:
 
 
 def _keep(leads: Mapping[TaskId, TaskId], log: TaskLog) -> None:
-    if isinstance(log, ChildLog):  # with other logs, no dependent of a flow starts
-        log.keep_lists(links_of(leads))
+    log.keep_lists(links_of(leads))

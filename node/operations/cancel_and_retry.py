@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
-from oncekeeper.log.delay_port import LogPosition, store_of
+from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
 from oncekeeper.message.times import wall_ms
@@ -225,7 +225,7 @@ async def _drop_delayed(node: LedgerAndLog, cancelled: Sequence[TaskId], timeout
         places.update((task_id, found) for task_id in some if (found := stored_places(log, task_id)))
 
     def drop(log: TaskLog, some: Sequence[TaskId]) -> None:
-        store_of(log).drop([place for task_id in some for place in places[task_id]])
+        log.delays.drop([place for task_id in some for place in places[task_id]])
 
     await piecewise(node, cancelled, find)
     if places:

@@ -44,13 +44,11 @@ from oncekeeper.log.delay_port import (
     Deferral,
     Delayed,
     LogPosition,
-    delays_of,
     fetch_heads,
     has_no_time,
-    store_of,
     waits_for_value,
 )
-from oncekeeper.log.port import Fetched, KeyedLog, Located, MovableLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import Fetched, KeyedLog, Located, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, duration_text, wall_ms
 from oncekeeper.node.api import ApiError, NodeApi, OutcomeUnknown, PeerUnreachable, Unavailable, fresh
@@ -101,11 +99,7 @@ class Overdue(msgspec.Struct, frozen=True):
     by its old time or its new one. Asking again is safe."""
 
 
-class NoStore(msgspec.Struct, frozen=True):
-    """The log has no store of delayed tasks."""
-
-
-Refused = NoSuchTask | NotDelayed | NoStore | TooLate
+Refused = NoSuchTask | NotDelayed | TooLate
 Result = Rescheduled | Refused | Untold | Overdue
 Propose = Callable[[tuple[Command, ...], int], Awaitable[tuple[Answer, ...]]]
 
@@ -170,7 +164,7 @@ async def _refuse_near_retry(node: NodeApi, task_id: TaskId, delay_ms: int) -> N
     left_ms = standing.due_ms - node.ledger.now_ms if standing.why == "retry" else 0
     if left_ms <= HOLD_MS:
         return
-    rows = await node.with_log(lambda log: [] if (store := delays_of(log)) is None else store.find(task_id))
+    rows = await node.with_log(lambda log: log.delays.find(task_id))
     if any(row.due_ms > wall_ms() and not has_no_time(row.due_ms) for row in rows):
         return
     if rows and delay_ms >= left_ms:
@@ -188,9 +182,6 @@ def _why_not(node: NodeApi, task_id: TaskId, refused: Refused) -> ApiError:
     match refused:
         case NoSuchTask():
             return ApiError(404, f"no task {id_text(task_id)} is known", "id")
-        case NoStore():
-            why = "the task log of this cluster cannot reschedule: cancel the task, and submit another"
-            return ApiError(409, why)
         case TooLate(outcome):
             return refusal(node, task_id, outcome, "reschedule")
         case NotDelayed():
@@ -272,8 +263,6 @@ class Rescheduler:
 
     def _refused(self, task_id: TaskId, known: _Known) -> Result | None:
         """Refuses a task that is not delayed before any command is proposed for it."""
-        if not known.has_store:
-            return NoStore()
         if known.is_delayed:
             # If the task is neither in the store nor ahead of the committed positions, it has ended. If the
             # ledger does not know it, the ledger has forgotten it. We must refuse then, because with a new time a
@@ -311,7 +300,7 @@ class Rescheduler:
             await self._barrier(PROPOSE_MS)
             if self._ledger.describe(task_id).state == "cancelled":
                 # The cancel may have looked for rows before we wrote ours. A later cancel finds them.
-                await self._with_log(lambda log: store_of(log).drop(kept.places))
+                await self._with_log(lambda log: log.delays.drop(kept.places))
             if silent := await self._untold(kept.partitions):
                 return Untold(silent)  # they cannot start the task before the hold has run out
             # A task that was claimed before may be a dead letter that was retried, and then it is in its queue.
@@ -422,7 +411,6 @@ class _Hold:
 
 
 class _Known(msgspec.Struct, frozen=True):
-    has_store: bool = True
     in_store: bool = False
     places: list[Located] = msgspec.field(default_factory=list)
     """Where the task is in the log. Only looked up if the task is not in the store, because a log without an index
@@ -441,9 +429,7 @@ class _Known(msgspec.Struct, frozen=True):
 
 
 def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
-    delays = delays_of(log)
-    if delays is None:
-        return _Known(has_store=False)
+    delays = log.delays
     committed = log.committed()  # first: a position passes a delayed task only when the store has it
     if rows := delays.find(task_id):
         copies = log.find(task_id) if may_have_copies or isinstance(log, KeyedLog) else []
@@ -462,7 +448,7 @@ def _known(log: TaskLog, task_id: TaskId, may_have_copies: bool) -> _Known:
 
 def _due_message(log: TaskLog, task_id: TaskId, known: _Known, now_ms: int) -> TaskBatch | None:
     """Returns the message of a delayed task if its time has come."""
-    delays = store_of(log)
+    delays = log.delays
     rows = delays.find(task_id)
     if timed := [row for row in rows if not has_no_time(row.due_ms)]:
         found = fetch_heads(delays, timed) if all(row.due_ms <= now_ms for row in timed) else []
@@ -482,7 +468,7 @@ class _Kept(msgspec.Struct, frozen=True):
 
 def _keep(log: TaskLog, known: _Known, task_id: TaskId, due_ms: int) -> _Kept:
     """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none."""
-    delays = store_of(log)
+    delays = log.delays
     rows = delays.find(task_id)
     stored = {(row.partition, row.offset) for row in rows}
     places = known.open_places if rows else known.places or known.open_places
@@ -523,7 +509,7 @@ def _in_queue(log: TaskLog, task_id: TaskId, rows: list[Delayed]) -> list[Locate
 def _was_forwarded(log: TaskLog, task_id: TaskId) -> bool:
     """Whether the task was due on a node that does not serve its queue. That node appends it elsewhere at once, but
     deletes its row only later (node/coordinator/waiting/forwarder.py)."""
-    return isinstance(log, MovableLog) and bool(_in_queue(log, task_id, []))
+    return bool(_in_queue(log, task_id, []))
 
 
 def waits_for(log: TaskLog, task_id: TaskId, due_ms: int, wall_ms: int) -> bool:
@@ -531,7 +517,7 @@ def waits_for(log: TaskLog, task_id: TaskId, due_ms: int, wall_ms: int) -> bool:
 
     Then its rows in the store are deleted. The ledger holds the task meanwhile, so no node can start it.
     """
-    delays = store_of(log)
+    delays = log.delays
     rows = [row for row in delays.find(task_id) if row.due_ms == due_ms]
     if wall_ms >= due_ms:
         return True  # the new time has come, so the task may start from its queue as well

@@ -16,7 +16,7 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.errors import LogUnusable
 from oncekeeper.letters import ON_RULED
-from oncekeeper.log.port import OnceLog, ResultLog, TaskLog, UnknownAppend, Unsent
+from oncekeeper.log.port import OnceLog, TaskLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
 from oncekeeper.node.api import ApiError, LedgerAndLog
@@ -147,7 +147,7 @@ async def _store_noted(
 
 
 def _noted(log: TaskLog, fences: Mapping[TaskId, int]) -> dict[TaskId, list[TaskBatch]]:
-    if not (isinstance(log, OnceLog) and isinstance(log, ResultLog)):
+    if not isinstance(log, OnceLog):
         return {}
     found = {task_id: noted(log, task_id, fence) for task_id, fence in fences.items()}
     return {task_id: batches for task_id, batches in found.items() if batches}

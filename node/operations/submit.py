@@ -22,7 +22,7 @@ import msgspec
 from oncekeeper.dedup.ids import RANGE_ID_MAX, Ids, TaskId, id_text, ids_of
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
-from oncekeeper.log.children import ChildLog, lists_of
+from oncekeeper.log.children import lists_of
 from oncekeeper.log.port import KeyedLog, NarrowLog, TaskLog, TooLarge, UnknownAppend, Unsent
 from oncekeeper.message.envelope import SMALL_BODY_BYTES, Message, TaskBatch, batches_of, header_of
 from oncekeeper.message.parent_names import names_cluster
@@ -417,7 +417,7 @@ async def _list_known(node: NodeApi, messages: Sequence[Message], new: set[TaskI
     them."""
     if lists := lists_of(_batches(node, [message for message in messages if message.id not in new])):
         try:
-            await node.write_log(lambda log: log.keep_lists(lists) if isinstance(log, ChildLog) else None)
+            await node.write_log(lambda log: log.keep_lists(lists))
         except (Unsent, UnknownAppend) as error:
             raise ApiError(503, f"nothing was stored: {error}", unknown=False) from error
 

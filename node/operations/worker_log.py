@@ -30,7 +30,6 @@ from oncekeeper.log.port import (
     NarrowLog,
     OnceLog,
     RecordName,
-    ResultLog,
     ReturnMark,
     TaskLog,
     TaskResult,
@@ -186,7 +185,7 @@ class LogForWorkers:
         # Keep one result for each task, because PostgreSQL refuses two rows of one task in a statement.
         results = list({each.id: each for some in requests for each in some}.values())
         try:
-            await self._node.write_log(partial(_keep_results, results))
+            await self._node.write_log(lambda log: log.keep_results(results))
         except TooLarge:
             if len(requests) == 1:
                 raise
@@ -201,11 +200,6 @@ class LogForWorkers:
 # --- in the log's thread ----------------------------------------------------------------------------------------
 
 
-def _keep_results(results: Sequence[TaskResult], log: TaskLog) -> None:
-    if hasattr(log, "keep_results"):  # otherwise the tasks after these learn that this log keeps none
-        cast(ResultLog, log).keep_results(results)
-
-
 def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:
     if hasattr(log, "check_large"):
         cast(NarrowLog, log).check_large(batches)
@@ -214,13 +208,11 @@ def _check(batches: Sequence[TaskBatch], log: TaskLog) -> set[TaskId]:
 
 def _page(ids: Sequence[TaskId], hides_notes: bool, log: TaskLog) -> LogAnswer:
     """``hides_notes``: anybody can compute the id of a note, and the note has the bodies of tasks."""
-    if not hasattr(log, "kept_results"):
-        raise ApiError(409, "call: this cluster's log keeps no results", "call")
     found: list[TaskResult] = []
     read = size = 0
     until = time.monotonic() + PAGE_S
     while read < len(ids) and size < PAGE_BYTES and (not read or time.monotonic() < until):
-        some = cast(ResultLog, log).kept_results(ids_of(ids[read : read + LOADED_AT_ONCE]))
+        some = log.kept_results(ids_of(ids[read : read + LOADED_AT_ONCE]))
         found += (each for each in some if not (hides_notes and is_note(each)))
         size += sum(len(each.text) for each in some)
         read = min(len(ids), read + LOADED_AT_ONCE)

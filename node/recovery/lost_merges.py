@@ -20,7 +20,7 @@ from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, id_text
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.children import children_of
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, delays_of, enqueued, fetch_page, has_no_time
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, enqueued, fetch_page, has_no_time
 from oncekeeper.log.port import PAGE_BYTES, Fetched, Item, ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
 from oncekeeper.message.flows import parents_in
@@ -152,8 +152,8 @@ def _stored(
     partitions: Sequence[int], after: Delayed | None, log: TaskLog
 ) -> tuple[Delayed, list[TaskBatch]] | None:
     """Returns the last row of the next page, and the page's tasks; None at the end."""
-    store = delays_of(log)
-    if store is None or not (rows := store.due(partitions, 2 * WHEN_RESUMED_MS, after, PAGE)):
+    store = log.delays
+    if not (rows := store.due(partitions, 2 * WHEN_RESUMED_MS, after, PAGE)):
         return None
     found, count = fetch_page(store, rows)
     return rows[count - 1], [_as_due(row, item.batch) for row, item in found if isinstance(item, Fetched)]

@@ -57,7 +57,7 @@ from oncekeeper.dedup.claims import cut
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import RunMap
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, delays_of, fetch_heads
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, LogPosition, fetch_heads
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.port import Fetched, Item, ParkedTask, TaskLog
 from oncekeeper.log.reach import Reach, line_of
@@ -349,9 +349,7 @@ class Recovery:
         """Yields the stored tasks page by page, and notes them as found."""
 
         def page(log: TaskLog, after: Delayed | None) -> tuple[list[Delayed], list[Fetched]]:
-            store = delays_of(log)
-            if store is None:
-                return [], []
+            store = log.delays
             rows = store.due(partitions, until_ms, after, PAGE)
             return rows, [item for _, item in fetch_heads(store, rows) if isinstance(item, Fetched)]
 
@@ -430,11 +428,10 @@ class Recovery:
 
         def page(log: TaskLog, offset: int) -> tuple[list[Item], list[Delayed]]:
             items = log.read(partition, offset, PAGE_TASKS, PAGE_BYTES)
-            store = delays_of(log)
-            if store is None or not items:
+            if not items:
                 return items, []
             first = items[0].base
-            return items, store.standing(LogPosition(partition, first, items[-1].end - first))
+            return items, log.delays.standing(LogPosition(partition, first, items[-1].end - first))
 
         while offset < end:
             items, rows = await self.log.run(lambda log, offset=offset: page(log, offset))  # type: ignore[misc]

@@ -29,15 +29,15 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar
 
 from attrs import define, field
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.generation import RESTORE_MARK, Generation, Progress, generations_of
-from oncekeeper.log.port import Gap, ResultLog, TaskLog, TaskResult, UnknownAppend, Unsent
+from oncekeeper.log.generation import RESTORE_MARK, Generation, Progress
+from oncekeeper.log.port import Gap, TaskLog, TaskResult, UnknownAppend, Unsent
 from oncekeeper.log.reach import Reach
 from oncekeeper.node.ports import Clock, LogPart, RestoreNotePart
 from oncekeeper.raft.ledger.ledger import Ledger
@@ -110,14 +110,11 @@ def reach_from_now(ledger: Ledger) -> Reach:
 
 
 def look_at(log: TaskLog) -> LogLook:
-    store = generations_of(log)
-    if store is None:
-        return LogLook(None, "", Progress())
-    life, record = store.life, store.generation()
+    life, record = log.life, log.generation()
     progress = record.progress if record else Progress(last_session=int(_has_passed_tasks(log)))
     if life and (mark := read_mark(log)) > progress.allocated:
         return LogLook(record and replace(record, life=""), life, Progress(mark))
-    return LogLook(record, life, progress, getattr(store, "bases", {}))
+    return LogLook(record, life, progress, getattr(log, "bases", {}))
 
 
 def _has_passed_tasks(log: TaskLog) -> bool:
@@ -136,16 +133,15 @@ def _has_passed_tasks(log: TaskLog) -> bool:
 def read_mark(log: TaskLog) -> int:
     """Returns how many ids were given out as of the last recovery; 0 if there was no recovery. Releases that know
     no generations use this mark in PostgreSQL instead."""
-    return next((int(each.text) for each in cast(ResultLog, log).kept_results(ids_of([RESTORE_MARK]))), 0)
+    return next((int(each.text) for each in log.kept_results(ids_of([RESTORE_MARK]))), 0)
 
 
 def put_mark(log: TaskLog, allocated: int) -> None:
-    cast(ResultLog, log).keep_results([TaskResult(RESTORE_MARK, "", b"%d" % allocated)])
+    log.keep_results([TaskResult(RESTORE_MARK, "", b"%d" % allocated)])
 
 
 def put(log: TaskLog, record: Generation) -> Generation:
-    store = generations_of(log)
-    return record if store is None else store.put_generation(record)
+    return log.put_generation(record)
 
 
 @define(eq=False, slots=False)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, Protocol, cast, runtime_checkable
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,7 +32,7 @@ from oncekeeper.dedup.ids import (
     run_texts,
     united,
 )
-from oncekeeper.log.port import RecordName, ResultLog, TaskResult
+from oncekeeper.log.port import RecordName, TaskLog, TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts, parse_after
 
@@ -47,20 +47,6 @@ class ChildBatch(TaskBatch, frozen=True, kw_only=True):
     """New tasks that the handler of ``parent`` has submitted. Their message does not have this field."""
 
     parent: TaskId
-
-
-@runtime_checkable
-class ChildLog(Protocol):
-    """A log whose appends store the lists of ``lists_of``. It keeps them for RESULTS_KEPT_MS."""
-
-    def keep_lists(self, lists: Sequence[TaskResult]) -> None:
-        """Stores lists durably, or keeps them for longer. Raises Unsent or UnknownAppend."""
-        ...
-
-    def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
-        """Returns all lists with these ids; with ``before_ms`` only those that were last stored before that time.
-        A list that cannot be decrypted is returned as it is."""
-        ...
 
 
 class Listed(NamedTuple):
@@ -154,17 +140,15 @@ def links_of(leads: Mapping[TaskId, TaskId]) -> list[TaskResult]:
     return links
 
 
-def children_of(parents: Iterable[TaskId], log: object) -> Children:
+def children_of(parents: Iterable[TaskId], log: TaskLog) -> Children:
     """Reads the lists of these tasks, and of their leads. Raises LogUnusable."""
     asked = list(dict.fromkeys(parents))
-    if not hasattr(log, "kept_lists"):
-        return Children(unlisted=asked)
-    leads, unlinked = _leads_of(asked, cast(ChildLog, log))
-    own = _own_children(dict.fromkeys((*asked, *leads.values())), cast(ChildLog, log))
+    leads, unlinked = _leads_of(asked, log)
+    own = _own_children(dict.fromkeys((*asked, *leads.values())), log)
     return Children(own.listed, [*own.unlisted, *unlinked], leads)
 
 
-def _leads_of(tasks: Sequence[TaskId], log: ChildLog) -> tuple[dict[TaskId, TaskId], list[TaskId]]:
+def _leads_of(tasks: Sequence[TaskId], log: TaskLog) -> tuple[dict[TaskId, TaskId], list[TaskId]]:
     """Returns the merged ones of these tasks with their leads, and the tasks whose links cannot be read."""
     wanted = set(tasks)
     leads: dict[TaskId, TaskId] = {}
@@ -180,7 +164,7 @@ def _leads_of(tasks: Sequence[TaskId], log: ChildLog) -> tuple[dict[TaskId, Task
     return leads, [each for each in tasks if link_id(each) in unread] if unread else []
 
 
-def _own_children(parents: Iterable[TaskId], log: ChildLog) -> Children:
+def _own_children(parents: Iterable[TaskId], log: TaskLog) -> Children:
     by_id: dict[TaskId, TaskId] = {list_id(parent): parent for parent in parents}
     listed, unlisted = [], _with_old_marks(by_id.values(), log)
     for each in log.kept_lists(ids_of(by_id)):
@@ -198,9 +182,9 @@ def mark_ids(parents: Iterable[TaskId]) -> dict[TaskId, TaskId]:
     return {RecordName("returned", parent).id: parent for parent in parents}
 
 
-def _with_old_marks(parents: Iterable[TaskId], log: object) -> list[TaskId]:
+def _with_old_marks(parents: Iterable[TaskId], log: TaskLog) -> list[TaskId]:
     if not hasattr(log, "append_once"):
         return []
     by_id = mark_ids(parents)
-    marks = cast(ResultLog, log).kept_results(ids_of(by_id))
+    marks = log.kept_results(ids_of(by_id))
     return [by_id[each.id] for each in marks if not each.text.startswith(LISTED_MARK)]

@@ -14,7 +14,6 @@ came before ``drop``, its row is due again at once. The ledger then says that th
 decides whether a task runs; the store remembers which tasks to claim, and when.
 
 The store is a part of the log. So the next owner of a partition finds all tasks that the former owner deferred.
-Without a store, delayed tasks wait in memory, cannot be rescheduled, and hold back their partition's position.
 
 Tasks of a paused queue wait here, too, until the queue is resumed. Instead of a due time, such a row has a number
 that is made from the queue's name (``when_resumed``). So the store needs no special rule for them. The same is true
@@ -34,7 +33,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import parse_rule
-from oncekeeper.log.port import PAGE_BYTES, Appended, Fetched, Undecodable, bytes_of
+from oncekeeper.log.items import PAGE_BYTES, Appended, Fetched, Undecodable, bytes_of
 from oncekeeper.message.envelope import ENQUEUED, THENS, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 
@@ -250,10 +249,7 @@ class DelayReads(Protocol):
 @runtime_checkable
 class DelayStore(DelayReads, Protocol):
     """Keeps delayed tasks. A write is durable when it returns, all or none. Writes raise Unsent or UnknownAppend,
-    as those of the log do.
-
-    A log that can keep delayed tasks has its store in ``log.delays`` (``delays_of``). Use both in the same thread.
-    """
+    as those of the log do."""
 
     def defer(self, tasks: Sequence[Deferral]) -> None:
         """Stores tasks. A task that the store has already is not changed: it was read again after a crash, and may
@@ -274,20 +270,6 @@ class DelayStore(DelayReads, Protocol):
         Both happen in one transaction, or the append comes first. A crash in between then leaves a task twice, and
         only one of the two can be claimed."""
         ...
-
-
-def delays_of(log: object) -> DelayStore | None:
-    """Returns the store of a log, or None if it has none. Nodes then keep delayed tasks in memory."""
-    store: DelayStore | None = getattr(log, "delays", None)
-    return store
-
-
-def store_of(log: object) -> DelayStore:
-    """Returns the store of a log. Raises TypeError if it has none."""
-    store = delays_of(log)
-    if store is None:
-        raise TypeError(f"{type(log).__name__} keeps no delayed tasks")
-    return store
 
 
 def fetched_up_to(bytes_max: int, of_each_row: Iterable[FetchedRows]) -> FetchedRows:

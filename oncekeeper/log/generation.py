@@ -8,14 +8,13 @@ The record is JSON. A release ignores the fields that it does not know.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.port import TaskLog
 from oncekeeper.log.reach import Reach
 from oncekeeper.message.formats import too_new
 
@@ -82,27 +81,6 @@ class _Written(msgspec.Struct):
     """What every format of the record has."""
 
     format: int = 1
-
-
-class GenerationLog(Protocol):
-    """A log that keeps a Generation. All built-in logs do."""
-
-    @property
-    def life(self) -> str:
-        """A text that changes whenever the log may have been restored from a copy; "" if the log cannot tell."""
-        ...
-
-    def generation(self) -> Generation | None:
-        """Returns the record, or None if no node has written one. Raises LogUnusable."""
-        ...
-
-    def put_generation(self, new: Generation) -> Generation:
-        """Merges ``new`` into the record, durably, and returns the result. Raises like every write."""
-        ...
-
-
-def generations_of(log: TaskLog) -> GenerationLog | None:
-    return cast(GenerationLog, log) if hasattr(log, "put_generation") else None
 
 
 def encode_generation(generation: Generation) -> str:

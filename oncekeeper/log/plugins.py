@@ -1,7 +1,8 @@
 """Finds the plugin for a cluster's task log by the scheme of the log's URL.
 
 ``embedded``, ``kafka://…`` and ``postgresql://…`` are built in. Another package can add a log with an entry point
-of the group ``oncekeeper.logs``. The entry point's name is the scheme, and it loads a ``LogPlugin``.
+of the group ``oncekeeper.logs``. The entry point's name is the scheme, and it loads a ``LogPlugin``. Its logs
+must implement all of ``TaskLog``.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from oncekeeper.encryption.key_source import Source
 from oncekeeper.encryption.keyring import NO_KEYS, KeyRing
 from oncekeeper.errors import LogUnusable
 from oncekeeper.host.libraries import require
+from oncekeeper.log.delay_port import DelayStore
 from oncekeeper.log.port import TaskLog
 from oncekeeper.log.postgresql.urls import is_postgres
 
@@ -54,12 +56,11 @@ class LogAddress(msgspec.Struct, frozen=True, kw_only=True):
 class LogPlugin(Protocol):
     """How to check and open the logs of one scheme.
 
-    A plugin whose log needs an index of delayed tasks also has a method ``delays(place)``, as in
-    oncekeeper/log/kafka/plugin.py. A plugin whose log assigns no partitions, but is on another machine, has a
-    method ``news(place)``, which returns what tells nodes of new tasks (node/ports.py: LogNews), as in
-    oncekeeper/log/postgresql/plugin.py.
+    A plugin whose log is on another machine has one of two more methods. If the log assigns the partitions, that is
+    ``delays(place)``, which returns what keeps an index of the delayed tasks (oncekeeper/log/kafka/plugin.py).
+    Otherwise it is ``news(place)``, whose result tells nodes of new tasks (oncekeeper/log/postgresql/plugin.py).
 
-    A plugin whose log is on another machine also has a method ``nodes_at(place)``. It returns the addresses of the
+    Such a plugin may also have a method ``nodes_at(place)``. It returns the addresses of the
     nodes that take tasks from the log. It waits as long as the log needs to notice that a node was killed.
 
     A plugin whose logs encrypt tasks with the keys of ``ring_of(place)`` has ``encrypts = True``. In a cluster with
@@ -86,6 +87,41 @@ class LogPlugin(Protocol):
         ...
 
 
+class _CheckedPlugin:
+    """Another package's plugin. It is refused at the start if it lacks a part, so that no node fails at the first
+    task that needs this part."""
+
+    def __init__(self, scheme: str, plugin: Any) -> None:
+        self._scheme = scheme
+        self._plugin = plugin
+        self._require(plugin, LogPlugin)
+        if not (plugin.is_of_one_machine or hasattr(plugin, "news") or hasattr(plugin, "delays")):
+            raise LogUnusable(f"log={scheme!r} cannot be used: its LogPlugin lacks news or delays")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plugin, name)
+
+    def open(self, place: LogAddress, *, create: bool) -> TaskLog:
+        log: TaskLog = self._plugin.open(place, create=create)
+        try:
+            self._require(log, TaskLog)
+            if not hasattr(self._plugin, "delays"):  # a store with an index exists only in a running node
+                self._require(log.delays, DelayStore)
+        except LogUnusable:
+            if hasattr(log, "close"):
+                log.close()
+            raise
+        return log
+
+    def _require(self, part: object, protocol: type) -> None:
+        names = [name for name in dir(protocol) if not name.startswith("_")]
+        # Ask the class first, because a property may ask a server.
+        if lacks := [name for name in names if not (hasattr(type(part), name) or hasattr(part, name))]:
+            raise LogUnusable(
+                f"log={self._scheme!r} cannot be used: its {protocol.__name__} lacks {', '.join(lacks)}"
+            )
+
+
 def plugin_of(url: str) -> LogPlugin:
     """Returns the plugin for this URL. Raises LogUnusable if none is installed, or if it cannot be loaded."""
     scheme = "postgresql" if is_postgres(url) else url.partition(":")[0]
@@ -97,7 +133,7 @@ def plugin_of(url: str) -> LogPlugin:
         from importlib.metadata import entry_points  # slow to import, and rarely needed
 
         for entry in entry_points(group="oncekeeper.logs", name=scheme):
-            return cast(LogPlugin, entry.load())
+            return cast(LogPlugin, _CheckedPlugin(scheme, entry.load()))
     except ImportError as error:
         extra = {"kafka": "kafka", "postgresql": "postgres"}.get(scheme)
         hint = f": install Oncekeeper with its extra {extra!r}" if extra else ""

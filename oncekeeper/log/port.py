@@ -14,69 +14,26 @@ import msgspec
 
 from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, TaskId, id_text, keyed_id
 from oncekeeper.errors import LogUnusable
+from oncekeeper.log.delay_port import DelayStore
+from oncekeeper.log.generation import Generation
+from oncekeeper.log.items import PAGE_BYTES as PAGE_BYTES
+from oncekeeper.log.items import Appended as Appended
+from oncekeeper.log.items import Fetched as Fetched
+from oncekeeper.log.items import Gap as Gap
+from oncekeeper.log.items import Item as Item
+from oncekeeper.log.items import Undecodable as Undecodable
+from oncekeeper.log.items import bytes_of as bytes_of
 from oncekeeper.message.envelope import TaskBatch
 
 READ_ITEMS_MAX = 512
 """The most batches that one read returns. A batch of one task takes as long as a large one. If a node took
 thousands of them at once, it would not answer the other nodes for too long."""
 
-PAGE_BYTES = 8 << 20
-"""A page of parked or delayed tasks ends when it reaches this size, because the whole page is in memory."""
-
 LOADED_AT_ONCE = 16
 """How many parked tasks or results a node fetches by their ids at a time. Each of them may be large."""
 
 RESULTS_KEPT_MS = 35 * 24 * 3600 * 1000
 """How long a log keeps the results of tasks, at least. The ledger remembers keyed tasks equally long."""
-
-
-class Appended(msgspec.Struct, frozen=True):
-    """Where a batch was stored: at the offsets base to base + count - 1 of a partition."""
-
-    partition: int
-    base: int
-    count: int
-
-
-class Fetched(msgspec.Struct, frozen=True):
-    """A batch that was read. Its tasks have the offsets base to base + len(batch) - 1."""
-
-    partition: int
-    base: int
-    batch: TaskBatch
-    stored_ms: int = 0
-    """When it was appended, in milliseconds of the epoch; 0: unknown."""
-
-    @property
-    def end(self) -> int:
-        """The first offset after the batch."""
-        return self.base + len(self.batch)
-
-
-class _Offsets(msgspec.Struct, frozen=True):
-    partition: int
-    base: int
-    count: int
-
-    @property
-    def end(self) -> int:
-        return self.base + self.count
-
-
-class Undecodable(_Offsets, frozen=True):
-    """Offsets whose content cannot be decoded. The node makes dead letters of them, and goes on."""
-
-    raw: bytes
-    reason: str
-
-
-class Gap(_Offsets, frozen=True):
-    """Offsets that have no task and never will: markers of Kafka's transactions, or compacted records."""
-
-
-Item = Fetched | Undecodable | Gap
-"""What a read returns. Each item covers the offsets from ``base`` to ``base + count - 1``, and the next item begins
-right after it. Only if retention has deleted tasks that were not read yet, some are missing in between."""
 
 
 class ParkedTask(msgspec.Struct, frozen=True):
@@ -206,15 +163,6 @@ class OnceLog(Protocol):
 
 
 @runtime_checkable
-class MovableLog(Protocol):
-    """A log whose partitions have tasks of all queues. Each owner of a partition may move tasks to another one."""
-
-    def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
-        """Does ``append``, and stores each batch in the given partition."""
-        ...
-
-
-@runtime_checkable
 class LogByQueue(Protocol):
     """A log in which each partition has tasks of only one queue."""
 
@@ -250,43 +198,11 @@ class ScannedLog(Protocol):
 
 
 @runtime_checkable
-class ResultLog(Protocol):
-    """A log that also keeps results of tasks, for RESULTS_KEPT_MS."""
-
-    def keep_results(self, results: Sequence[TaskResult]) -> None:
-        """Stores results durably. An earlier result of the same task is replaced. Raises Unsent or
-        UnknownAppend; calling this again is safe."""
-        ...
-
-    def kept_results(self, ids: Ids) -> list[TaskResult]:
-        """Returns the results that the log has of these tasks, in any order."""
-        ...
-
-
-@runtime_checkable
-class AgingLog(ResultLog, Protocol):
-    """A ResultLog that knows when it has stored a result. Storing it again keeps it for another RESULTS_KEPT_MS."""
-
-    def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
-        """Returns the results of these tasks that were stored before this time."""
-        ...
-
-
-@runtime_checkable
 class ForgetfulLog(Protocol):
     """A log that can delete results before RESULTS_KEPT_MS have passed."""
 
     def drop_results(self, before_ms: int) -> None:
         """Deletes the results that were stored before this time."""
-        ...
-
-
-@runtime_checkable
-class SealingLog(Protocol):
-    """A log that can encrypt what it stores (oncekeeper/encryption/keyring.py)."""
-
-    def heads(self) -> Iterator[bytes]:
-        """Yields the first bytes of each text in the log. They name the key that the text needs."""
         ...
 
 
@@ -300,13 +216,23 @@ class TaskLog(Protocol):
     @property
     def partitions(self) -> int: ...
 
+    @property
+    def delays(self) -> DelayStore:
+        """The store in which tasks wait outside their partitions. Use it in the same thread as the log."""
+        ...
+
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches durably, all or none, before it returns. Raises Unsent or UnknownAppend.
 
         Kafka cannot store in several partitions all or none. It raises UnknownAppend if only a part was stored.
 
         The log chooses the partitions, and may divide a batch into several rows. It returns the place of each row.
+        It also stores the lists of children that ``lists_of`` (children.py) returns for the batches.
         """
+        ...
+
+    def append_to(self, batches: Sequence[tuple[int, TaskBatch]]) -> list[Appended]:
+        """Does ``append``, and stores each batch in the given partition."""
         ...
 
     def read(self, partition: int, offset: int, tasks_max: int, bytes_max: int) -> list[Item]:
@@ -367,18 +293,49 @@ class TaskLog(Protocol):
         """Deletes these parked tasks. If a task was parked again since it was read, the new one stays."""
         ...
 
+    def keep_results(self, results: Sequence[TaskResult]) -> None:
+        """Stores results durably, for RESULTS_KEPT_MS from now. An earlier result of the same task is replaced."""
+        ...
+
+    def kept_results(self, ids: Ids) -> list[TaskResult]:
+        """Returns the results that the log has of these tasks, in any order."""
+        ...
+
+    def old_results(self, ids: Ids, before_ms: int) -> list[TaskResult]:
+        """Returns the results of these tasks that were stored before this time."""
+        ...
+
+    def keep_lists(self, lists: Sequence[TaskResult]) -> None:
+        """Stores lists of children (children.py) durably, for RESULTS_KEPT_MS from now. None replaces another."""
+        ...
+
+    def kept_lists(self, ids: Ids, before_ms: int = 0) -> list[TaskResult]:
+        """Returns all lists with these ids; with ``before_ms`` only those that were last stored before that time.
+        A list that cannot be decrypted is returned as it is."""
+        ...
+
+    @property
+    def life(self) -> str:
+        """A text that changes whenever the log may have been restored from a copy; "" if the log cannot tell."""
+        ...
+
+    def generation(self) -> Generation | None:
+        """Returns the log's record about its ledger, or None if no node has written one."""
+        ...
+
+    def put_generation(self, new: Generation) -> Generation:
+        """Merges ``new`` into the record, durably, and returns the result."""
+        ...
+
+    def heads(self) -> Iterator[bytes]:
+        """Yields the first bytes of each text in the log. They name the key that encrypts the text, if any."""
+        ...
+
     def retain(self, keep_ms: int, now_ms: int) -> int:
         """Deletes tasks below the committed positions that are older than keep_ms. Returns how many."""
         ...
 
     def close(self) -> None: ...
-
-
-def bytes_of(item: Item) -> int:
-    """Returns about how much memory an item needs."""
-    if isinstance(item, Fetched):
-        return sum(map(len, item.batch.bodies))
-    return len(item.raw) if isinstance(item, Undecodable) else 0
 
 
 def page_length(sizes: Iterable[int]) -> int:

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import sqlalchemy as sa
 
 FORMATS_TABLE = "oncekeeper_formats"
 """This table has the columns ``name`` and ``format``, and is in the schema of the tables that it names. Nodes may
@@ -35,13 +31,3 @@ def after_format_line(text: str, newest: int) -> str:
     if why := too_new(int(named[1]), newest):
         raise ValueError(why)
     return rest
-
-
-def table_format(connection: sa.Connection, table: sa.Table) -> int:
-    """Returns the format of one of our tables in a user's database."""
-    import sqlalchemy as sa
-
-    if not sa.inspect(connection).has_table(FORMATS_TABLE, table.schema):
-        return 1
-    formats = sa.table(FORMATS_TABLE, sa.column("name"), sa.column("format"), schema=table.schema)
-    return int(connection.scalar(sa.select(formats.c.format).where(formats.c.name == table.name)) or 1)

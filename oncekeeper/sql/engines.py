@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 
 from oncekeeper.errors import InvalidHandler
 from oncekeeper.log.postgresql.urls import is_postgres
-from oncekeeper.message.formats import table_format
+from oncekeeper.message.formats import FORMATS_TABLE
 from oncekeeper.sql.database import DIALECTS, Execute, check_format
 
 if TYPE_CHECKING:
@@ -128,3 +128,11 @@ def create_table(connection: sa.Connection, table: sa.Table) -> None:
         connection.rollback()
         if not sa.inspect(connection).has_table(table.name, table.schema):
             raise
+
+
+def table_format(connection: sa.Connection, table: sa.Table) -> int:
+    """Returns the format of one of our tables in a user's database."""
+    if not sa.inspect(connection).has_table(FORMATS_TABLE, table.schema):
+        return 1
+    formats = sa.table(FORMATS_TABLE, sa.column("name"), sa.column("format"), schema=table.schema)
+    return int(connection.scalar(sa.select(formats.c.format).where(formats.c.name == table.name)) or 1)

@@ -61,7 +61,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.errors import AlreadyExecuted, LogUnusable, SubmitFailed, UnknownSubmit
 from oncekeeper.host import fork_safety
 from oncekeeper.log.keys import known_keys
-from oncekeeper.log.port import KeyedLog, ResultLog, UnknownAppend, Unsent
+from oncekeeper.log.port import KeyedLog, UnknownAppend, Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.submits import inherited
 from oncekeeper.submits.owned_records import EarlyTasks, OwnedStore, digest_of, mark_of, note_of
@@ -380,7 +380,7 @@ class OwnedTasks:
             self._noting = new[0].client
         assert self._noting is not None, "a stale note was written before"
         try:
-            self._noting.with_log(lambda log: cast(ResultLog, log).keep_results(notes))
+            self._noting.with_log(lambda log: log.keep_results(notes))
         except (Unsent, UnknownAppend, LogUnusable, SubmitFailed) as error:
             for each in new:
                 each.note = None

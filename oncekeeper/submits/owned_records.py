@@ -27,7 +27,7 @@ from oncekeeper.context import CurrentTask
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of
 from oncekeeper.errors import LogUnusable, SubmitFailed
 from oncekeeper.log.children import LISTED_MARK, child_of
-from oncekeeper.log.port import RecordName, ResultLog, ReturnMark, SubmitNote, TaskLog, TaskResult
+from oncekeeper.log.port import RecordName, ReturnMark, SubmitNote, TaskLog, TaskResult
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.formats import too_new
 from oncekeeper.message.rows import decode_batch, encode_batch
@@ -113,20 +113,20 @@ def note_of(task: CurrentTask, number: int, batches: Sequence[TaskBatch]) -> Tas
     return SubmitNote(name.id, task.handler, text, name)
 
 
-def noted(log: ResultLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
+def noted(log: TaskLog, task_id: TaskId, fence: int) -> list[TaskBatch]:
     """Returns what the handler of a task has submitted when it ran under this fence."""
     texts = (text for _, text in _notes(log, task_id, fence))
     rows = (raw for text in texts for raw in msgspec.json.decode(text, type=list[msgspec.Raw]))
     return [child_of(task_id, decode_batch(raw)) for raw in rows]
 
 
-def erase_notes(log: ResultLog, task: CurrentTask) -> None:
+def erase_notes(log: TaskLog, task: CurrentTask) -> None:
     """Erases the notes of the run under ``task.fence``."""
     if numbers := [number for number, text in _notes(log, task.id, task.fence) if text != NO_BATCHES]:
         log.keep_results([note_of(task, number, ()) for number in numbers])
 
 
-def _notes(log: ResultLog, task_id: TaskId, fence: int) -> Iterator[tuple[int, bytes]]:
+def _notes(log: TaskLog, task_id: TaskId, fence: int) -> Iterator[tuple[int, bytes]]:
     """Yields the number and the text of each note."""
     by_names = getattr(log, "kept_notes", None)  # a remote worker's log (oncekeeper/storing/remote_log.py)
     for first in count(0, _NOTES):
@@ -185,7 +185,7 @@ class EarlyTasks:
             raise SubmitFailed(f"nothing was stored: {error}") from error
 
     def _read(self, log: TaskLog) -> list[TaskResult]:
-        return cast(ResultLog, log).kept_results(Ids(keys=(self._record_id(self._records),)))
+        return log.kept_results(Ids(keys=(self._record_id(self._records),)))
 
     def _record_id(self, number: int) -> bytes:
         return _early_id(self._home, self._task.id, number)
@@ -269,7 +269,7 @@ def _early_id(home: str, task_id: TaskId, number: int) -> bytes:
 # --- all records of a task --------------------------------------------------------------------------------------
 
 
-def record_ids(log: ResultLog, tasks: Sequence[tuple[TaskId, int]]) -> Ids:
+def record_ids(log: TaskLog, tasks: Sequence[tuple[TaskId, int]]) -> Ids:
     """Returns the ids of the records that the log has of its own cluster's tasks. Each task comes with the fence
     under which its notes may be needed, or 0."""
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of
-from oncekeeper.log.port import MovableLog
 from oncekeeper.message.envelope import TaskBatch
 from tests.support.real_cluster import RealCluster
 
@@ -35,7 +34,6 @@ def test_joined_tasks_take_effect_once_though_their_node_is_killed(tmp_path: Pat
             )
         (cluster.home / "traps" / cluster.keys[trapped]).touch()
         log = cluster.open_log()
-        assert isinstance(log, MovableLog)
         log.append_to([(0, row) for row in rows])
         cluster.acknowledged(Ids(((first, len(ids)),)), "once")
         cluster.caught(trapped)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from oncekeeper.dedup.ids import Ids, id_text, ids_of
-from oncekeeper.log.delay_port import RUN, Deferral, store_of, when_executed
+from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.envelope import TaskBatch, encode_task
 from oncekeeper.node.coordinator.base import messages as m
@@ -130,7 +130,7 @@ async def test_a_task_behind_a_forgotten_dead_letter_is_listed_as_blocked_with_w
     (place,) = node.log.append([batch])
     if is_stored:
         row = Deferral(place.partition, place.base, when_executed(1, False), RUN, batch)
-        store_of(node.log).defer([row])
+        node.log.delays.defer([row])
         pass_positions(node)
 
     rows = (await call.get("/v1/tasks?state=blocked")).body["tasks"]

@@ -14,8 +14,8 @@ import pytest
 
 from oncekeeper.dedup.ids import Ids, ids_of, keyed_id
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.children import ChildLog, child_of, children_of, links_of, list_id
-from oncekeeper.log.generation import Generation, Progress, generations_of
+from oncekeeper.log.children import child_of, children_of, links_of, list_id
+from oncekeeper.log.generation import Generation, Progress
 from oncekeeper.log.group_commit import store_together
 from oncekeeper.log.port import (
     READ_ITEMS_MAX,
@@ -25,7 +25,6 @@ from oncekeeper.log.port import (
     KeyedLog,
     OnceLog,
     ParkedTask,
-    ResultLog,
     ReturnMark,
     TaskLog,
     TaskResult,
@@ -378,7 +377,6 @@ def test_what_is_parked_is_paged_found_replaced_and_dropped(log: TaskLog) -> Non
 
 
 def test_results_are_kept_apart_from_parked_tasks_and_for_a_time(log: TaskLog) -> None:
-    assert isinstance(log, ResultLog)
     key = b"k" * 16
     log.park([ParkedTask("dead", 2, b"m", "why", 1)])
     log.keep_results(
@@ -396,7 +394,6 @@ def test_results_are_kept_apart_from_parked_tasks_and_for_a_time(log: TaskLog) -
 
 
 def test_a_merged_task_has_the_children_of_its_lead_and_no_link_replaces_another(log: TaskLog) -> None:
-    assert isinstance(log, ChildLog)
     key = b"k" * 16
     log.append([child_of(1, run(10, 3)), child_of(key, run(30, 1))])
     log.keep_lists(links_of({2: 1, 3: key, b"m" * 16: 1}))
@@ -406,7 +403,6 @@ def test_a_merged_task_has_the_children_of_its_lead_and_no_link_replaces_another
 
 
 def test_children_are_listed_with_their_append_and_no_list_replaces_another(log: TaskLog) -> None:
-    assert isinstance(log, ChildLog)
     key = b"k" * 16
     later = msgspec.structs.replace(run(20, 1), after=Ids(((10, 3),)))
     log.append([child_of(1, run(10, 3)), child_of(key, run(30, 1)), run(40, 1)])
@@ -424,7 +420,6 @@ def test_children_are_listed_with_their_append_and_no_list_replaces_another(log:
 def test_tasks_are_stored_once_with_a_mark(log: TaskLog) -> None:
     if not isinstance(log, OnceLog):
         pytest.skip("this log cannot store both in one transaction")
-    assert isinstance(log, ResultLog)
     note, mark_id = TaskResult(b"n" * 16, "f", b"{}"), b"m" * 16
     log.keep_results([note])
     mark = ReturnMark(mark_id, "f", b"1", Ids(keys=(note.id,)))
@@ -510,16 +505,14 @@ def test_a_body_that_cannot_be_decoded_takes_no_neighbour_along(log: TaskLog, ba
 
 
 def test_the_record_of_the_generation_never_goes_back(log: TaskLog) -> None:
-    store = generations_of(log)
-    assert store is not None
-    assert store.generation() is None
-    store.put_generation(Generation(progress=Progress(9, 2, 500), horizon_ms=7))
-    late = store.put_generation(Generation(progress=Progress(8, 2, 400), horizon_ms=8))
+    assert log.generation() is None
+    log.put_generation(Generation(progress=Progress(9, 2, 500), horizon_ms=7))
+    late = log.put_generation(Generation(progress=Progress(8, 2, 400), horizon_ms=8))
     assert late == Generation(progress=Progress(9, 2, 500), horizon_ms=8)
-    begun = store.put_generation(Generation(number=1, is_recovering=True))
-    assert store.put_generation(Generation(progress=Progress(10, 2, 600), horizon_ms=9)) == begun
+    begun = log.put_generation(Generation(number=1, is_recovering=True))
+    assert log.put_generation(Generation(progress=Progress(10, 2, 600), horizon_ms=9)) == begun
     done = Generation(number=1, progress=Progress(1 << 50, 3, 0), horizon_ms=8)
-    assert [store.put_generation(done), store.put_generation(begun), store.generation()] == [done] * 3
+    assert [log.put_generation(done), log.put_generation(begun), log.generation()] == [done] * 3
 
 
 def test_sifting_backwards_finds_each_task_with_the_needles_once(log: TaskLog) -> None:

@@ -20,7 +20,6 @@ from oncekeeper.log.delay_port import (
     WHEN_ADMITTED_MS,
     WHEN_EXECUTED_MS,
     Delayed,
-    delays_of,
     fetch_heads,
     when_executed,
 )
@@ -143,9 +142,7 @@ def _first_open(node: LedgerAndLog, batch: TaskBatch) -> TaskId | None:
 
 def _page(log: TaskLog, partitions: Sequence[int], from_ms: int) -> tuple[list[_Waiting], int]:
     """Returns what waits from this due time on, and the due time at which the next page begins."""
-    delays = delays_of(log)
-    if delays is None:
-        return [], _END_MS
+    delays = log.delays
     rows = delays.due(partitions, _END_MS - 1, Delayed(from_ms, -1, 0), ROWS)
     groups = [list(some) for _, some in groupby(rows, lambda row: row.due_ms)]
     next_ms = _END_MS

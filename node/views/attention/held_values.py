@@ -18,7 +18,7 @@ from itertools import islice
 from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
-from oncekeeper.log.delay_port import Delayed, delays_of, when_admitted
+from oncekeeper.log.delay_port import Delayed, when_admitted
 from oncekeeper.log.port import TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
@@ -122,8 +122,7 @@ def _cause(ledger: Ledger, place: ValuePlace, old_ms: int, for_people: int) -> s
 
 
 def _has_followers(log: TaskLog, place: ValuePlace) -> bool:
-    if (delays := delays_of(log)) is None:
-        return True
+    delays = log.delays
     number = when_admitted(place.key)
     rows = delays.due([place.partition], number + 1, Delayed(number, -1, 0), 2)
     return any((row.offset, row.count) != (place.offset, 1) for row in rows)

@@ -34,7 +34,7 @@ from attrs import Factory, define, field
 
 from oncekeeper.dedup.ids import TaskId, id_text
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import Delayed, delays_of, fetch_heads
+from oncekeeper.log.delay_port import Delayed, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.api import LedgerAndLog
@@ -270,17 +270,16 @@ class StallWatch:
         not settled and the first that is not read, and the first that are due in the store.
 
         Runs in the log's thread."""
-        ends, delays = log.ends(), delays_of(log)
+        ends, delays = log.ends(), log.delays
         places = {(view.partition, view.position) for view in views if view.waiting}
         places |= {
             (view.partition, view.frontier) for view in views if ends.get(view.partition, 0) > view.frontier
         }
         numbers = [view.partition for view in views]
-        rows = delays.due(numbers, wall_ms, None, DUE_ROWS) if delays is not None and numbers else []
+        rows = delays.due(numbers, wall_ms, None, DUE_ROWS) if numbers else []
         before, self._places = self._places, frozenset((*places, *rows))
         found = [item for place in sorted(places & before) for item in log.read(*place, 1, BYTES_MAX)[:1]]
-        if delays is not None:
-            found += (item for _, item in fetch_heads(delays, [row for row in rows if row in before]))
+        found += (item for _, item in fetch_heads(delays, [row for row in rows if row in before]))
         return [
             TaskSlice(item.partition, 0, item.base, item.batch.without_bodies(), 0, len(item.batch))
             for item in found

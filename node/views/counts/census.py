@@ -22,7 +22,6 @@ from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
-    delays_of,
     fetch_page,
     has_no_time,
     waits_for_tasks,
@@ -179,9 +178,7 @@ async def _pages(node: LedgerAndLog, starts: Mapping[int, int], only_due: bool) 
 def _stored(
     partitions: list[int], until_ms: int, after: Delayed, log: TaskLog
 ) -> tuple[_Page, Delayed | None]:
-    delays = delays_of(log)
-    if delays is None:
-        return _page([]), None
+    delays = log.delays
     having = delays.counts().keys() & partitions
     rows = delays.due(having, until_ms, after, ROWS_AT_ONCE) if having else []
     found, count = fetch_page(delays, rows) if rows else ([], 0)

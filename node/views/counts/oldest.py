@@ -7,7 +7,7 @@ from itertools import groupby, islice
 from operator import attrgetter
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_RESUMED_MS, Delayed, delays_of, fetch_heads
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_RESUMED_MS, Delayed, fetch_heads
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
 from oncekeeper.raft.ledger.commands import Outcome
@@ -63,8 +63,8 @@ def _of_lines(
 
     The store does not know which of its rows is the oldest. So each call reads the next page, from the number
     ``from_ms`` on, and once more the lines that were the ``oldest`` so far."""
-    delays = delays_of(log)
-    if delays is None or not (partitions := sorted(delays.paused_counts().keys() & partitions)):
+    delays = log.delays
+    if not (partitions := sorted(delays.paused_counts().keys() & partitions)):
         return [], (0, [])
     start = Delayed(max(from_ms, WHEN_ADMITTED_MS), -1, 0)
     page = delays.due(partitions, 2 * WHEN_RESUMED_MS, start, ROWS)

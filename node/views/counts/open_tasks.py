@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from oncekeeper.errors import LogUnusable
-from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, delays_of, store_of, when_resumed
+from oncekeeper.log.delay_port import WHEN_ADMITTED_MS, WHEN_EXECUTED_MS, when_resumed
 from oncekeeper.log.port import LogByQueue, TaskLog
 from oncekeeper.node.api import NodeApi, PartitionStatus
 from oncekeeper.node.views.counts.census import Budget, take_census
@@ -52,8 +52,7 @@ class OpenTasks(NamedTuple):
 def positions_of(log: TaskLog) -> Positions:
     """Reads the store before the ends: the proof in node/views/cluster/status.py needs this order. Runs in the
     log's thread."""
-    delays = delays_of(log)
-    stored, untimed = (delays.counts(), delays.paused_counts()) if delays is not None else ({}, {})
+    stored, untimed = log.delays.counts(), log.delays.paused_counts()
     ends = log.ends()
     queues = {number: log.queue_of(number) for number in ends} if isinstance(log, LogByQueue) else {}
     return Positions(ends, log.committed(), stored, untimed, queues)
@@ -141,7 +140,7 @@ async def _stored(node: NodeApi, at: Positions, partition: int, low_ms: int, hig
     until_s, share = kept.get((partition, low_ms), (0.0, 0.0))
     if now_s < until_s:
         return round(share * untimed)
-    count = await node.with_log(lambda log: store_of(log).untimed_count(partition, low_ms, high_ms))
+    count = await node.with_log(lambda log: log.delays.untimed_count(partition, low_ms, high_ms))
     if count >= KEPT_FROM:
         kept_s = sum(at.untimed.values()) * KEPT_S_A_TASK
         kept[partition, low_ms] = now_s + kept_s, min(1.0, count / untimed)

@@ -11,7 +11,6 @@ from functools import partial
 
 from oncekeeper.dedup.ids import TaskId, ids_of, parse_id
 from oncekeeper.errors import InvalidTask, LogUnusable
-from oncekeeper.log.delay_port import delays_of
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.node.api import LedgerAndLog
@@ -63,8 +62,8 @@ def message_of(log: TaskLog, task_id: TaskId, may_be_parked: bool = True) -> Tas
     if isinstance(log, KeyedLog):
         if places := log.find(task_id):
             return places[0].batch
-    elif (delays := delays_of(log)) is not None and (rows := delays.find(task_id)):
-        for _, item in delays.fetch(rows):
+    elif rows := log.delays.find(task_id):
+        for _, item in log.delays.fetch(rows):
             if isinstance(item, Fetched):
                 return item.batch
     for task in log.find_parked(ids_of([task_id])) if may_be_parked else ():

@@ -21,7 +21,7 @@ import msgspec
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.errors import InvalidTask
-from oncekeeper.log.delay_port import WHEN_RESUMED_MS, delays_of, fetch_page
+from oncekeeper.log.delay_port import WHEN_RESUMED_MS, fetch_page
 from oncekeeper.log.port import Fetched, KeyedLog, ParkedTask, TaskLog
 from oncekeeper.log.sifting import Needles, has_needles, sift
 from oncekeeper.message.envelope import TaskBatch, decode_task
@@ -205,9 +205,9 @@ class Scan:
         return _Read(hits, str(page[-1][0]), page[-1][1].at_ms) if page else _Read([], None)
 
     def _read_delayed(self, log: TaskLog, place: str) -> _Read:
-        delays, cursor = delays_of(log), parse_cursor(place and CURSOR + place)
-        rows = delays.due(delays.counts(), 2 * WHEN_RESUMED_MS, cursor.after, ROWS_MAX) if delays else []
-        if delays is None or not rows:
+        delays, cursor = log.delays, parse_cursor(place and CURSOR + place)
+        rows = delays.due(delays.counts(), 2 * WHEN_RESUMED_MS, cursor.after, ROWS_MAX)
+        if not rows:
             return _Read([], None)
         found, count = fetch_page(delays, rows)
         hits = []

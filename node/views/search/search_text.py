@@ -14,7 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from oncekeeper.dedup.ids import TaskId, id_text, keyed_id, parse_id
-from oncekeeper.log.delay_port import delays_of, has_no_time
+from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.port import KeyedLog, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
@@ -229,8 +229,8 @@ def _is_copy(log: TaskLog, hit: Hit, cursor: ScanCursor) -> bool:
     if not hit.source or hit.source == DELAYED:
         return False
     if not isinstance(log, KeyedLog):
-        delays = delays_of(log)
-        return hit.parked is None and delays is not None and bool(delays.having_rows([hit.id]))
+        delays = log.delays
+        return hit.parked is None and bool(delays.having_rows([hit.id]))
     if not cursor.ends:
         return False  # the partitions are not searched
     places = [(each.partition, each.offset) for each in log.find(hit.id)]

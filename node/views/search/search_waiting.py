@@ -15,9 +15,7 @@ from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
     LogPosition,
-    delays_of,
     has_no_time,
-    store_of,
     waits_for_value,
     when_admitted,
 )
@@ -149,7 +147,7 @@ async def _first_copies(node: NodeApi, found: list[tuple[Delayed, TaskRow]]) -> 
     doubtful = {text: each for text, each in ids.items() if node.ledger.describe(each).state != "new"}
 
     def firsts(log: TaskLog) -> dict[str, Delayed | None]:
-        return {text: min(store_of(log).find(each), default=None) for text, each in doubtful.items()}
+        return {text: min(log.delays.find(each), default=None) for text, each in doubtful.items()}
 
     first = await node.with_log(firsts) if doubtful else {}
     return [task for row, task in found if not _is_before(first.get(task.id), row)]
@@ -250,8 +248,8 @@ def _read_on(log: TaskLog, start: Cursor) -> tuple[list[Fetched], _Stored, str |
     found: list[Fetched] = []
     stored: _Stored = {}
     looked = size = 0
-    committed, delays = log.committed(), delays_of(log)
-    having_rows = delays.counts() if delays is not None else {}
+    committed, delays = log.committed(), log.delays
+    having_rows = delays.counts()
     for partition, end in sorted(log.ends().items()):
         offset = max(committed.get(partition, 0), start.place if partition == start.row else 0)
         if partition < start.row:
@@ -263,7 +261,7 @@ def _read_on(log: TaskLog, start: Cursor) -> tuple[list[Fetched], _Stored, str |
             items = log.read(partition, offset, LOOKED_AT_MAX - looked, READ_BYTES_MAX)
             if not items:
                 break
-            if delays is not None and partition in having_rows:
+            if partition in having_rows:
                 for row in delays.standing(LogPosition(partition, offset, items[-1].end - offset)):
                     stored[partition].set(Ids(((row.offset, row.count),)), True)
             for item in items:

@@ -15,7 +15,6 @@ from oncekeeper.log.delay_port import (
     WHEN_RESUMED_MS,
     Delayed,
     LogPosition,
-    delays_of,
     fetch_heads,
     waits_for_value,
 )
@@ -58,9 +57,7 @@ def delayed_page(
 ) -> tuple[list[tuple[Delayed, Fetched | Undecodable]], Delayed | None]:
     """Delayed tasks in due order without their bodies, and the row after which the next page begins (None: there is
     none)."""
-    delays = delays_of(log)
-    if delays is None:
-        return [], None
+    delays = log.delays
     rows = delays.due(delays.counts(), until_ms, after, rows_max)
     return fetch_heads(delays, rows), rows[-1] if len(rows) == rows_max else None
 
@@ -70,8 +67,7 @@ def page_of_places(
 ) -> tuple[list[tuple[Delayed, Fetched | Undecodable]], Delayed | None]:
     """Like ``delayed_page``, but only for the tasks at ``places``, each with the number of its value. So the
     tasks that wait behind them are not read."""
-    if (delays := delays_of(log)) is None:
-        return [], None
+    delays = log.delays
     last = Delayed(after.line, after.partition, after.offset)
     some = heapq.nsmallest(rows_max, (place for place in places if place > last))
     rows = [
@@ -85,16 +81,16 @@ def page_of_places(
 
 def stored_due_ms(log: TaskLog, task_id: TaskId) -> int:
     """The due time of a task in the store; 0 if the task is not there. See ``has_no_time``."""
-    delays = delays_of(log)
-    rows = delays.find(task_id) if delays is not None else []
+    delays = log.delays
+    rows = delays.find(task_id)
     return rows[0].due_ms if rows else 0
 
 
 def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
     """Where the log has the task. Kafka finds only tasks above the committed positions, so there the store of
     delayed tasks is asked first."""
-    delays = delays_of(log)
-    if delays is not None and not isinstance(log, KeyedLog):
+    delays = log.delays
+    if not isinstance(log, KeyedLog):
         found = [
             Located(row.partition, row.offset, item.batch)
             for row, item in delays.fetch(delays.find(task_id))
@@ -107,7 +103,5 @@ def places_of(log: TaskLog, task_id: TaskId) -> list[Located]:
 
 def stored_places(log: TaskLog, task_id: TaskId) -> list[LogPosition]:
     """The places of the task's rows in the store."""
-    delays = delays_of(log)
-    return (
-        [LogPosition(row.partition, row.offset) for row in delays.find(task_id)] if delays is not None else []
-    )
+    delays = log.delays
+    return [LogPosition(row.partition, row.offset) for row in delays.find(task_id)]

@@ -9,7 +9,7 @@ from functools import partial
 
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.children import Children, children_of
-from oncekeeper.log.delay_port import delays_of, fetch_heads, waits_for_tasks
+from oncekeeper.log.delay_port import fetch_heads, waits_for_tasks
 from oncekeeper.log.port import Fetched, TaskLog
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import LedgerAndLog
@@ -52,7 +52,6 @@ async def ends_in_circle(node: LedgerAndLog, awaited: TaskId | None) -> bool:
 
 
 def _stored_dependent(task_id: TaskId, log: TaskLog) -> TaskBatch | None:
-    if (store := delays_of(log)) is None:
-        return None
+    store = log.delays
     found = fetch_heads(store, [row for row in store.find(task_id) if waits_for_tasks(row.due_ms)])
     return next((item.batch for _, item in found if isinstance(item, Fetched)), None)

@@ -16,8 +16,7 @@ from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import has_no_time
-from oncekeeper.log.generation import generations_of
-from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, ResultLog, TaskLog
+from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, TaskLog
 from oncekeeper.message.envelope import TaskBatch, decode_task
 from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
@@ -178,8 +177,7 @@ def _was_suspected(events: Iterable[RecordedEvent]) -> bool:
 
 
 def _recovery(log: TaskLog) -> tuple[int, int]:
-    store = generations_of(log)
-    record = None if store is None else store.generation()
+    record = log.generation()
     return (0, 0) if record is None else record.recovery_entries
 
 
@@ -477,7 +475,7 @@ async def find_result(node: NodeApi, task_id: TaskId) -> FoundResult:
 def _kept_result(log: TaskLog, task_id: TaskId) -> bytes | None:
     """Returns the result that the log keeps for later tasks. None on Kafka, which would have to read all
     results."""
-    if not (isinstance(log, ResultLog) and isinstance(log, KeyedLog)):
+    if not isinstance(log, KeyedLog):
         return None
     return next((each.text for each in log.kept_results(ids_of([task_id])) if not is_note(each)), None)
 

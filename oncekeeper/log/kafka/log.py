@@ -128,8 +128,7 @@ class KafkaLog:
     _send_timeout_ms: int
     ring: KeyRing
 
-    delays: KafkaDelays | None = field(default=None, init=False)
-    """The store of delayed tasks; None until ``keep_delayed`` was called."""
+    _delays: KafkaDelays | None = field(default=None, init=False)
     _a_reader: Reader | None = field(default=None, init=False)
     _results: tuple[ParkedTopics, Sender] | None = field(default=None, init=False)
     _no_lists_until: float = field(default=0.0, init=False)
@@ -147,6 +146,12 @@ class KafkaLog:
         """The number of partitions of the default queue."""
         return self._topics.counts[self.names.default]
 
+    @property
+    def delays(self) -> KafkaDelays:
+        if self._delays is None:
+            raise LogUnusable("only a node can read the delayed tasks on Kafka, because that needs its index")
+        return self._delays
+
     def close(self) -> None:
         self._sender.close()
         if self._a_reader is not None:
@@ -157,16 +162,16 @@ class KafkaLog:
             for part in self._results:
                 part.close()
             self._results = None
-        if self.delays is not None:
-            self.delays.close()
+        if self._delays is not None:
+            self._delays.close()
 
     def keep_delayed(self, follower: DelayFollower) -> KafkaDelays:
         """Adds the store of delayed tasks to this log. It uses the index that ``follower`` keeps up to date for the
         whole process."""
         # Use another sender, because the topic of delayed tasks allows larger messages than those of the queues.
         sender = Sender(self.address, self._settings, self._send_timeout_ms)
-        self.delays = KafkaDelays(self, self._admin, self._topics.delay, sender, follower)
-        return self.delays
+        self._delays = KafkaDelays(self, self._admin, self._topics.delay, sender, follower)
+        return self._delays
 
     def claim(self, cluster_id: str, create: bool) -> None:
         claim(self._admin, self._reader(), self._sender, self._topics.cluster, cluster_id, create)

@@ -58,11 +58,9 @@ class KafkaPlugin:
             _check_group(log)
         return log
 
-    def delays(self, place: LogAddress) -> DelayFollower | None:
-        """Returns the follower that keeps the index of delayed tasks. It is not started yet. None without a
-        directory for the index."""
-        if place.index_dir is None:
-            return None
+    def delays(self, place: LogAddress) -> DelayFollower:
+        """Returns the follower that keeps the index of delayed tasks. It is not started yet."""
+        assert place.index_dir is not None, "each node has a directory for indexes"
         place.index_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         address = parse_url(place.url)
         file = place.index_dir / "delays.db"

@@ -137,6 +137,9 @@ class TableLog:
 
     # --- writing --------------------------------------------------------------------------------------------------
 
+    def close(self) -> None:
+        raise NotImplementedError
+
     def append(self, batches: Sequence[TaskBatch]) -> list[Appended]:
         """Stores batches on the disk, all or none. Runs of ids are spread over the partitions; keys decide by their
         hash."""
