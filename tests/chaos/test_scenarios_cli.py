@@ -20,20 +20,18 @@ from oncekeeper.chaos.scenarios.catalog import CATALOG, chosen
 from oncekeeper.chaos.strike_and_heal import Fault, Faults
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.ctrl_c import listen_to_ctrl_c
+from tests.support.programs import ROOT, run_program
 
-ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-P", "-c", "from oncekeeper.cli import main; main()", "chaos"]
 
 
 def chaos(folder: Path, *arguments: str, env: dict[str, str] | None = None) -> tuple[int, dict[str, Any]]:
-    ran = subprocess.run(
+    ran = run_program(
         [*COMMAND, *arguments, "--json"],
         cwd=folder,
         env={**child_environment(), **(env or {})},
-        capture_output=True,
-        text=True,
         timeout=100,
-        check=False,
+        expect=None,
     )
     return ran.returncode, json.loads(ran.stdout)
 

@@ -7,7 +7,6 @@ plays one of them alone. What a run takes is told in its report and asserted now
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -19,8 +18,8 @@ from oncekeeper.chaos.scenarios import crashes
 from oncekeeper.chaos.scenarios.catalog import chosen, scenarios_in
 from oncekeeper.chaos.scenarios.run import Scenario, ScenarioPlan, in_a_row, play
 from oncekeeper.dedup.ids import id_text
+from tests.support.programs import tool
 
-ROOT = Path(__file__).resolve().parents[2]
 CRASHES = [each for each in scenarios_in(crashes) if each.smoke]
 OTHERS = [each for each in chosen("smoke") if each not in CRASHES]
 EACH_KIND = [chosen(name)[0] for name in ("leader-isolated", "killed-around-effect")]
@@ -35,8 +34,7 @@ RUNS = [
 @pytest.fixture(scope="session", autouse=True)
 def toxiproxy() -> None:
     """These tests prove something, so a machine that cannot run them must say so and not pass."""
-    found = subprocess.run([ROOT / "tools" / "get-toxiproxy"], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
+    tool("get-toxiproxy")
 
 
 @pytest.mark.slow

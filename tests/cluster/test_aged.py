@@ -29,8 +29,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[value_stage.Stag
 
 def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path) -> None:
     with AgedCluster(tmp_path, nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         kill_between_dependents(cluster, 200)
         kill_a_handler_that_submits(cluster)
 
@@ -38,8 +37,7 @@ def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path) -> Non
 def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Path) -> None:
     with AgedCluster(tmp_path, nodes=1, app=flows_suite.APP, settings=OFTEN) as cluster:
         flows_suite.make_tables(cluster.home)
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         flows_suite.wait_behind_a_merge(cluster, kills=True)
         flows_suite.kill_during_flows(cluster, 40, kills=2)
 
@@ -47,8 +45,7 @@ def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Pat
 def test_a_node_without_its_store_learns_the_year_and_only_forgotten_keys_run_again(tmp_path: Path) -> None:
     with AgedCluster(tmp_path, settings={"keys_keep_ms": "50d"}) as cluster:
         shutil.rmtree(cluster.cluster.node_dir("n3") / "raft/journal")
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
 
         def metrics() -> dict[str, float]:
             return cluster.api("n3").get("/v1/snapshot")

@@ -4,7 +4,6 @@ The same rules stand in unit and contract tests, case by case; here they are see
 """
 
 import shutil
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import oncekeeper, write_app
+from tests.support.programs import run_program
 
 
 def test_an_application_that_cannot_work_leaves_no_directory_and_the_users_own_line_is_shown(tmp_path):
@@ -33,15 +33,12 @@ def test_a_file_in_the_place_of_the_directory_is_named(tmp_path):
 
 def node_ends_with(cluster, code):
     """Start one node as the supervisor does; what it says as it ends."""
-    ran = subprocess.run(
+    ran = run_program(
         [sys.executable, "-P", "-m", "oncekeeper.node", "--config", str(cluster.config_path("n1"))],
         env=child_environment(),
-        capture_output=True,
-        text=True,
         timeout=60,
-        check=False,
+        expect=code,
     )
-    assert ran.returncode == code, ran.stderr
     return ran.stderr.splitlines()
 
 

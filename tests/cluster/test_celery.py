@@ -25,6 +25,7 @@ from oncekeeper.dedup.ids import keyed_id
 from tests.support.celery_tasks import HOME, Shop, running_shop, survives_kills_and_revokes
 from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_postgres
+from tests.support.programs import run_program
 from tests.support.real_postgres import log_url
 from tests.support.redis_server import redis_server
 
@@ -432,8 +433,7 @@ def test_celerys_own_worker_and_beat_refuse_to_start(shop: Shop, program: str):
     command = [sys.executable, "-m", "celery", "-A", "tests.support.celery_tasks:app", program]
     command += ["--schedule", str(shop.home / "schedule")]
     env = os.environ | {HOME: str(shop.home)}
-    ended = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_S, check=False)
-    assert ended.returncode == 1
+    ended = run_program(command, env=env, timeout=WAIT_S, expect=1)
     assert f"`celery {program}` cannot use the broker oncekeeper://" in ended.stderr
 
 
@@ -445,7 +445,7 @@ def test_a_quiet_beat_ends_before_it_sends_a_task(tmp_path: Path):
         "app.conf.beat_schedule = {'tick': {'task': 'tick', 'schedule': 0.1}}\n"
     )
     command = [sys.executable, "-m", "celery", "-q", "-A", "ticks:app", "beat"]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    ended = run_program(command, cwd=tmp_path, timeout=WAIT_S, expect=None)
     assert "`celery beat` cannot use the broker oncekeeper://" in ended.stderr
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from tests.support.docs import examples
 from tests.support.places import PLACES, both_places
 from tests.support.postgres import running_server
 from tests.support.procedures import commands_of
+from tests.support.programs import run_program
 from tests.support.real_cluster import RealCluster
 
 pytestmark = pytest.mark.nightly
@@ -39,8 +39,7 @@ class Site:
 
     def python(self, *words: str, **env: str) -> str:
         env = {**os.environ, **self._env, "ONCEKEEPER_CLUSTER": str(self.cluster.cluster.dir), **env}
-        ran = subprocess.run([sys.executable, *words], env=env, capture_output=True, text=True, check=False)
-        assert ran.returncode == 0, ran.stderr
+        ran = run_program([sys.executable, *words], env=env)
         return ran.stdout or ran.stderr
 
     def step(self, name: str) -> Any:
@@ -59,8 +58,7 @@ class Site:
             eventually("tasks run", lambda wanted=wanted: self.notes(beginning).total() >= wanted)
             leader = self.cluster.leader()
             self.cluster.kill(leader)
-            self.cluster.start(leader)
-            self.cluster.wait_up()
+            self.cluster.up(leader)
 
 
 @contextmanager
@@ -143,8 +141,7 @@ def test_a_project_that_follows_the_page_survives_the_death_of_a_process(tmp_pat
 
         def python(*words: str) -> str:
             command = [sys.executable, *words]
-            ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-            assert ran.returncode == 0, ran.stderr
+            ran = run_program(command, cwd=tmp_path, env=env)
             return ran.stdout.strip()
 
         python("-m", "mysite.steps", "migrate")

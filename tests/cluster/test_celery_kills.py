@@ -11,15 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import tool
+
 COMPARE = Path(__file__).parents[2] / "examples/compare/compare.py"
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)  # three clusters in a row, of up to two minutes each
 def test_no_order_is_lost_or_stuck_and_only_acks_late_repeats_an_effect(tmp_path: Path) -> None:
-    redis = subprocess.run(
-        [COMPARE.parents[2] / "tools/get-redis"], stdout=subprocess.PIPE, text=True, check=True
-    )
     words = [
         "--only",
         "canvas",
@@ -28,7 +27,7 @@ def test_no_order_is_lost_or_stuck_and_only_acks_late_repeats_an_effect(tmp_path
         "--rounds",
         "1",
         "--redis",
-        redis.stdout.strip(),
+        tool("get-redis"),
     ]
     subprocess.run(
         [sys.executable, COMPARE, *words, "--dir", tmp_path, "--json", tmp_path / "found"], check=True

@@ -66,8 +66,7 @@ def judge(cluster: RealCluster, told: Told, effects_before: int = 0) -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with RealCluster(tmp_path_factory.mktemp("programs"), nodes=1) as made:
-        made.start()
-        made.wait_up()
+        made.up()
         yield made
 
 
@@ -106,8 +105,7 @@ def test_customers_of_a_preloaded_web_server_get_a_task_each(cluster: RealCluste
 def test_programs_outlive_a_restart_and_a_restore_of_their_cluster(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with RealCluster(tmp_path / "first", nodes=1, data=tmp_path / "data") as cluster, ExitStack() as stack:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         programs = [
             stack.enter_context(running(cluster, "tests.support.client_programs", kind))
             for kind in ("plain", "daemon", "unseen")
@@ -122,22 +120,19 @@ def test_programs_outlive_a_restart_and_a_restore_of_their_cluster(tmp_path: Pat
         all_submit()
         cluster.stop()
         shutil.copytree(cluster.cluster.dir, backup)
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         all_submit()
 
         cluster.stop()
         shutil.rmtree(cluster.cluster.dir)
         shutil.copytree(backup, cluster.cluster.dir)
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         all_submit()
 
         cluster.stop()
         shutil.rmtree(cluster.cluster.dir)
         with RealCluster(tmp_path / "second", nodes=1, data=tmp_path / "data") as other:
-            other.start()
-            other.wait_up()
+            other.up()
             plain, daemon, unseen = (str(ask(program)) for program in programs)
             assert "belongs to another cluster" in plain
             assert "belongs to another cluster" in daemon

@@ -23,8 +23,7 @@ def test_a_closed_dead_letter_never_runs_and_a_retried_one_runs_once(tmp_path: P
     with ExitStack() as stack:
         settings = {} if log == "embedded" else {"log": log_url(stack.enter_context(running_postgres()))}
         cluster = stack.enter_context(RealCluster(tmp_path, log_settings=settings))
-        cluster.start(*NODES)
-        cluster.wait_up()
+        cluster.up(*NODES)
         ids = list(cluster.submit("spoilt", count=60))
         eventually("all are dead letters", lambda: len(list(cluster.client.tasks("dead"))) == len(ids))
         (cluster.home / "released" / "spoilt").touch()

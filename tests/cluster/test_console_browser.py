@@ -23,9 +23,10 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.locks import lock_holder
 from tests.contract.test_console import ANSWERS, STATUS, TOKEN
-from tests.support.browser import AXE, GO, PATIENCE_MS, Browse, chromium, tool
+from tests.support.browser import AXE, GO, PATIENCE_MS, Browse, chromium
 from tests.support.cli_server import Asked, FakeNode, serving
 from tests.support.cli_shop import command, oncekeeper
+from tests.support.programs import tool
 
 APP = """
 import os

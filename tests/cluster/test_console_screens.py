@@ -13,8 +13,9 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from oncekeeper.node.views.cluster.workers import WorkerRow, WorkersAnswer, summary_of
-from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium, tool
+from tests.support.browser import AXE, PATIENCE_MS, Browse, chromium
 from tests.support.lifelike import EXECUTED, Shop, running_shop
+from tests.support.programs import tool
 from tests.support.screens import LOOKS, screens, sign_in, visit
 
 pytestmark = pytest.mark.nightly

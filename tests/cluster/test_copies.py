@@ -19,8 +19,7 @@ pytestmark = pytest.mark.nightly
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[RealCluster]:
     with RealCluster(tmp_path, nodes=getattr(request, "param", 3)) as running:
-        running.start()
-        running.wait_up()
+        running.up()
         yield running
 
 
@@ -30,8 +29,7 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     cluster.stop()
     home = cluster.cluster.node_dir("n1")
     shutil.copytree(home, tmp_path / "backup")
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     # They go to all partitions.
     ids = [task_id for _ in range(12) for task_id in cluster.submit("careful", wait="after")]
     pid = cluster.processes["n1"].pid
@@ -39,8 +37,7 @@ def test_a_node_put_back_from_a_copy_does_not_say_that_its_tasks_never_started(
     cluster.kill("n1")
     shutil.rmtree(home)
     shutil.copytree(tmp_path / "backup", home)
-    cluster.start("n1")
-    cluster.wait_up()
+    cluster.up("n1")
     assert "is a copy, perhaps an older one" in cluster.log_text("n1")
     for task_id in ids:
         cluster.release(task_id)
@@ -83,8 +80,7 @@ def test_a_backup_of_a_busy_cluster_begins_a_new_life(cluster: RealCluster, tmp_
 
     data.rename(tmp_path / "old")
     cluster.cli("backup", "restore", str(backup))
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     cluster.forget_client()
     new = cluster.submit("once", count=200)
     assert cluster.wait_idle()["held"] == 1, "nobody knows what became of the running task"

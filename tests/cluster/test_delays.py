@@ -22,8 +22,7 @@ NODES = ("n1", "n2", "n3")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with RealCluster(tmp_path_factory.mktemp("delays")) as running:
-        running.start(*NODES)
-        running.wait_up()
+        running.up(*NODES)
         yield running
 
 
@@ -170,8 +169,7 @@ def test_a_paused_queue_holds_no_position_and_gets_its_tasks_back_from_whichever
     eventually("the other queue is done, and all positions are at the end", others_have_passed)
     assert len(api.get("/v1/tasks", state="waiting", queue="shelf", limit=100)["tasks"]) == 40
     cluster.kill("n2")
-    cluster.start("n2")
-    cluster.wait_up()
+    cluster.up("n2")
     eventually("all of them wait still", lambda: api.get("/v1/status")["tasks"]["waiting"] == 40)
     api.post("/v1/queues/shelf/resume", {"by": "ann"})
     assert cluster.wait_idle()["tasks"]["executed"] == before + 80
@@ -187,8 +185,7 @@ def test_nothing_is_lost_or_runs_twice_when_nodes_die_as_many_tasks_fall_due(clu
     cluster.start("n1")
     eventually("n1 is up", cluster.all_take_work)
     cluster.kill(*NODES)
-    cluster.start(*NODES)
-    cluster.wait_up()
+    cluster.up(*NODES)
     cluster.wait_idle()
 
 

@@ -53,8 +53,7 @@ def test_new_code_comes_and_goes_while_tasks_run_and_a_node_is_killed(tmp_path: 
         def run() -> dict[str, str]:
             return {row["node"]: row.get("code", "") for row in cluster.api().get("/v1/nodes")["nodes"]}
 
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         held: list[TaskId] = [*cluster.submit("once", count=3, wait="before")]
         held += cluster.submit("reckon", wait="before")
         for task_id in held:

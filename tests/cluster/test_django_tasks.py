@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,8 +16,8 @@ import pytest
 
 from oncekeeper.connection.discovery import find_cluster, role_token
 from tests.support.docs import examples
+from tests.support.programs import ROOT, run_program, tool
 
-ROOT = Path(__file__).resolve().parents[2]
 OTHER_BACKEND = 'TASKS["at once"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}\n'
 
 
@@ -49,10 +48,7 @@ class Site:
             **variables,
         }
         command = [self._python, *arguments]
-        ran = subprocess.run(
-            command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False
-        )
-        assert ran.returncode == 0, ran.stdout + ran.stderr
+        ran = run_program(command, cwd=self.folder, env=environment)
         return ran.stdout + ran.stderr
 
     def passed(self, *arguments: str, **variables: str) -> int:
@@ -87,9 +83,7 @@ def test_the_backport_works_on_a_node_and_in_tests(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(900)  # the first run installs packages
 def test_django_6_works_also_when_workers_die_and_its_tests_leave_the_node_alone(tmp_path: Path) -> None:
-    found = subprocess.run([ROOT / "tools/get-django"], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
-    site = Site(tmp_path / "site", found.stdout.strip(), "django.tasks")
+    site = Site(tmp_path / "site", tool("get-django"), "django.tasks")
     assert site.run("-m", "django", "--version").startswith("6.")
     with site.node() as variables:
         assert site.passed("manage.py", "test") == 22

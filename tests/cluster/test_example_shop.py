@@ -23,6 +23,7 @@ from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support.cli_shop import oncekeeper, whole_answer
 from tests.support.docs import examples
 from tests.support.postgres import running_postgres
+from tests.support.programs import run_program
 
 SHOP = Path(__file__).resolve().parents[2] / "examples" / "shop"
 ORDERS = 30
@@ -84,9 +85,7 @@ def database(monkeypatch: pytest.MonkeyPatch) -> Iterator[sa.Engine]:
 
 def in_the_shop(module: str, *arguments: str) -> str:
     command = [sys.executable, "-m", module, *arguments]
-    ended = subprocess.run(command, cwd=SHOP, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
+    return run_program(command, cwd=SHOP).stdout
 
 
 def column(database: sa.Engine, query: str) -> list[Any]:

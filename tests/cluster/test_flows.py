@@ -22,8 +22,7 @@ pytestmark = pytest.mark.nightly
 
 def start(cluster: RealCluster) -> None:
     make_tables(cluster.home)
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
 
 
 def test_a_failure_deep_in_a_flow_holds_back_its_dependents_and_is_named(tmp_path: Path) -> None:

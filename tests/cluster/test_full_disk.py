@@ -39,8 +39,7 @@ def restarted(cluster: RealCluster) -> bool:
 
 def test_a_full_disk_refuses_submits_and_loses_nothing(tmp_path: Path, small_disk: Path) -> None:
     with RealCluster(tmp_path, data=small_disk / "data") as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.submit("once", count=200)
         ballast = fill(small_disk)
         with pytest.raises(SubmitFailed, match="full"):

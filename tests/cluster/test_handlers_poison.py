@@ -22,8 +22,7 @@ PARTITIONS = 12
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with RealCluster(tmp_path_factory.mktemp("poison")) as running:
-        running.start()
-        running.wait_up()
+        running.up()
         yield running
 
 
@@ -61,8 +60,7 @@ def test_poison_whose_claim_was_lost_with_its_node_becomes_a_dead_letter_too(
 ) -> None:
     dead_before = cluster.wait_idle()["tasks"]["dead"]
     cluster.stop("n2")
-    cluster.start("n2", crash_at="after_claim")
-    cluster.wait_up()
+    cluster.up("n2", crash_at="after_claim")
     for partition in range(PARTITIONS):
         put_row(cluster.client, partition, b"poison")
     assert cluster.died() == "n2"
@@ -74,8 +72,7 @@ def test_poison_whose_claim_was_lost_with_its_node_becomes_a_dead_letter_too(
         # does not answer, and may be the only node that has their handler.
         eventually("the poison is dead", lambda: dead(cluster) == dead_before + PARTITIONS)
         assert {cluster.state(task_id) for task_id in ids} == {"waiting"}
-    cluster.start("n2")
-    cluster.wait_up()
+    cluster.up("n2")
     cluster.check()
     assert dead(cluster) == dead_before + PARTITIONS + 5
 

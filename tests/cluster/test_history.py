@@ -30,8 +30,7 @@ def test_tasks_run_while_postgresql_is_away_and_all_their_history_arrives_once(t
             return []
 
         with RealCluster(tmp_path, nodes=1, log_settings={"history": url}) as cluster:
-            cluster.start()
-            cluster.wait_up()
+            cluster.up()
             first = [*cluster.submit("once", count=20)]
             eventually("the history is in PostgreSQL", lambda: rows() == first)
 
@@ -62,8 +61,7 @@ def test_tasks_run_while_postgresql_is_away_and_all_their_history_arrives_once(t
             assert rows() == first + later + last, "a node that stops copies its last rows"
             for file in tmp_path.rglob("history.db*"):
                 file.unlink()
-            cluster.start()
-            cluster.wait_up()
+            cluster.up()
             found = cluster.cli("task", "list", "--since", "1h", "--handler", "real.once", "--limit", "60")
             assert sorted(int(row["id"]) for row in found["tasks"]) == first + later + last
             old = cluster.cli("task", "show", id_text(first[0]))

@@ -31,8 +31,7 @@ def cluster(
         app="tests.support.hostile_app:app",
         is_remote=request.param,
     ) as running:
-        running.start()
-        running.wait_up()
+        running.up()
         yield running
 
 

@@ -8,13 +8,13 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.releases import ROOT, TODAY, build_wheel, check_out
+from tests.support.programs import ROOT, run_program
+from tests.support.releases import TODAY, build_wheel, check_out
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -22,9 +22,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 def run(folder: Path, *command: str | Path) -> str:
     """Runs a command with the machine's settings for pip, but without ours for Python."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    ran = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, f"{command}: {ran.stdout}\n{ran.stderr}"
-    return ran.stdout
+    return run_program(command, cwd=folder, env=environment).stdout
 
 
 def package(kind: str, folder: Path) -> str:

@@ -19,8 +19,7 @@ PROGRAMS, EACH = 3, 40
 
 def test_joined_tasks_take_effect_once_though_their_node_is_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path, nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         first = cluster.client._allocate(PROGRAMS * EACH)[0]
         ids = [first + program * EACH + at for at in range(EACH) for program in range(PROGRAMS)]
         trapped = ids[len(ids) // 2]
@@ -41,8 +40,7 @@ def test_joined_tasks_take_effect_once_though_their_node_is_killed(tmp_path: Pat
         cluster.signal("n1", signal.SIGKILL)
         cluster.died()
         cluster.release(trapped)
-        cluster.start("n1")
-        cluster.wait_up()
+        cluster.up("n1")
         history = cluster.check()
         assert cluster.effects_of(ids) == [1] * len(ids)
         # They were joined: the ledger got them by their ids, and not in the order of the log.

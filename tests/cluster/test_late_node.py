@@ -30,8 +30,7 @@ def test_a_cancel_keeps_its_time_on_a_node_that_learns_of_it_later(tmp_path: Pat
         task.cancel()
         after_ms = wall_ms()
 
-        cluster.start("n3")
-        cluster.wait_up()
+        cluster.up("n3")
 
         def recorded() -> list[int]:
             events = cluster.api("n3").get(f"/v1/tasks/{task.id}?local=1")["events"]
@@ -51,8 +50,7 @@ def test_a_node_that_has_caught_up_by_a_snapshot_lists_the_cancels_that_it_has_m
         for task in tasks:
             task.cancel()
 
-        cluster.start("n3")
-        cluster.wait_up()
+        cluster.up("n3")
 
         def whole_page() -> dict[str, Any] | None:
             page = cluster.api("n3").get("/v1/tasks?state=cancelled&limit=1000")

@@ -15,8 +15,7 @@ pytestmark = pytest.mark.nightly
 def test_each_order_is_charged_once_and_what_its_handler_submitted_runs_once(tmp_path, is_remote):
     app = f"{late_app.__name__}:app"
     with late_bank() as bank, RealCluster(tmp_path, nodes=1, app=app, is_remote=is_remote) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         handles = {}
         for kind in late_app.KINDS:
             for how in ("late", "slow", "reset", "504", "lost"):

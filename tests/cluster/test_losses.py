@@ -37,8 +37,7 @@ def reaches(cluster: RealCluster, task_id: TaskId, *states: str) -> str:
 
 def test_a_task_that_kills_its_process_harms_its_neighbours_only_once(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         rerun, held = send(cluster, "rerun", "rerun"), send(cluster, "hold", "held")
         eventually("both run", lambda: len(noted(cluster, "starts")) == 2)
         poison = send(cluster, "poison", "poison")
@@ -58,8 +57,7 @@ def test_a_task_that_kills_its_process_harms_its_neighbours_only_once(tmp_path: 
 
 def test_a_stopped_task_with_skip_is_cancelled(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         task_id = send(cluster, "skip", "skip")
         eventually("it runs", lambda: noted(cluster, "starts"))
         cluster.cli("task", "cancel", str(task_id), "--running")
@@ -72,12 +70,10 @@ def test_a_last_failure_stays_the_last_if_the_node_dies_before_it_settles(
     tmp_path: Path, handler: str
 ) -> None:
     with cluster_of(tmp_path, 1) as cluster:
-        cluster.start(crash_at="before_settle")
-        cluster.wait_up()
+        cluster.up(crash_at="before_settle")
         task_id = send(cluster, handler, handler)
         cluster.died()
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         reaches(cluster, task_id, "dead")
         assert noted(cluster, "starts") == {handler: 1}
 
@@ -99,8 +95,7 @@ def test_a_program_keeps_its_task_for_its_time_without_its_node(
 ) -> None:
     settings = {"drain_ms_max": 500}
     with RealCluster(tmp_path, app="tests.support.losses_app:app", settings=settings) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         task_id = send(cluster, handler, "a")
         node, task = eventually("a program gets it", lambda: pull(cluster, handler))
         if handler == "pulled_briefly":
@@ -117,8 +112,7 @@ def test_a_program_keeps_its_task_for_its_time_without_its_node(
 def test_old_nodes_leave_tasks_with_new_arguments_to_new_nodes(tmp_path: Path) -> None:
     with cluster_of(tmp_path, 3) as cluster:
         cluster.start("n1", env={"LOSSES_NEW": "1"})
-        cluster.start("n2", "n3")
-        cluster.wait_up()
+        cluster.up("n2", "n3")
         names = [f"m{number}" for number in range(36)]
         for name in names:
             send(cluster, "mail", name, language="de")
@@ -126,7 +120,6 @@ def test_old_nodes_leave_tasks_with_new_arguments_to_new_nodes(tmp_path: Path) -
         eventually("the old nodes say why", lambda: "with other arguments" in cluster.log_text("n2"), 30)
         for node in ("n2", "n3"):
             cluster.stop(node)
-            cluster.start(node, env={"LOSSES_NEW": "1"})
-            cluster.wait_up()
+            cluster.up(node, env={"LOSSES_NEW": "1"})
         assert cluster.wait_idle()["tasks"]["dead"] == 1
         assert (noted(cluster, "done"), cluster.state(nowhere)) == (Counter(names), "dead")

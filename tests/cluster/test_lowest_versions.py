@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import tomllib
 from importlib.metadata import distributions
 from pathlib import Path
@@ -14,7 +13,8 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from oncekeeper.host.libraries import SQLITE_LOWEST
-from tests.support.releases import ROOT, TODAY, Installation, build_wheel
+from tests.support.programs import ROOT, run_program, tool
+from tests.support.releases import TODAY, Installation, build_wheel
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
@@ -57,7 +57,7 @@ for words in below(typer.main.get_command(build()), []):
 
 
 def fetched(what: str) -> Path:
-    return Path(subprocess.check_output([ROOT / "tools" / f"get-{what}"], text=True).strip())
+    return Path(tool(f"get-{what}"))
 
 
 @pytest.fixture(scope="module")
@@ -99,5 +99,4 @@ def test_a_main_path_passes_its_tests(user: Installation, path: str) -> None:
     command = [user.python, "-m", "pytest", "-q", "--tb=short", "-k", wanted, *files]
     if path == "django":
         command += ["-m", ""]  # all its tests on real nodes are nightly ones
-    ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_program(command, cwd=ROOT, env=environment)

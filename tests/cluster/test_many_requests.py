@@ -71,8 +71,7 @@ def test_hundreds_of_cancellations_during_a_stall_are_answered_and_all_other_tas
     tmp_path: Path,
 ) -> None:
     with RealCluster(tmp_path, settings=SETTINGS) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.cli("queue", "pause", "default")
         ids = cluster.submit("once", count=REQUESTS)
         others = cluster.submit("once", count=20)

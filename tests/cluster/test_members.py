@@ -57,8 +57,7 @@ class ChangingCluster(RealCluster):
 @pytest.mark.nightly
 def test_all_nodes_of_a_cluster_are_replaced_while_tasks_run_and_each_runs_once(tmp_path: Path) -> None:
     with ChangingCluster(tmp_path) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.wait_changeable()
         # A node is added, and the leader leaves in order.
         cluster.add()
@@ -90,8 +89,7 @@ def test_all_nodes_of_a_cluster_are_replaced_while_tasks_run_and_each_runs_once(
 @pytest.mark.nightly
 def test_an_observer_and_a_voter_die_at_work_and_each_task_runs_once(tmp_path: Path) -> None:
     with ChangingCluster(tmp_path) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.wait_changeable()
         first, second = (cluster.add(votes=False) for _ in range(2))
         cluster.wait_up()

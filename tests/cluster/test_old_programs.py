@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import run_program
 from tests.support.releases import (
     FIRST,
     LAST,
@@ -109,9 +110,7 @@ def test_the_page_on_testing_finds_its_planted_fault_and_no_other(tmp_path, user
     for name, block in zip(files, programs(release, tmp_path)["testing"], strict=True):
         (user.project / f"{name}.py").write_text(block)
     command = [user.python, "-m", "pytest", "-q", "-rA"]
-    said = subprocess.run(
-        command, cwd=user.project, env=user.environment, capture_output=True, text=True
-    ).stdout
+    said = run_program(command, cwd=user.project, env=user.environment, expect=None).stdout
     assert set(re.findall(r"^(PASSED|FAILED|ERROR) (\w+)\.py", said, re.M)) == {
         ("FAILED", "test_receipt"),
         ("PASSED", "test_mended"),
@@ -145,8 +144,7 @@ def test_an_example_of_a_release_passes_the_tests_of_its_successor(
     if example == "shop":  # today's tests need migrations, which the shops up to 0.2.0 lack
         check_out("f5bdbb83", tree, "tests/cluster/test_example_shop.py")
         command += ["-k", "test_each_order_is_charged_once"]
-    ran = subprocess.run(command, cwd=tree, capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stdout
+    run_program(command, cwd=tree)
 
 
 CELERY = """

@@ -20,8 +20,8 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE
+from tests.support.programs import ROOT, run_program, tool
 
-ROOT = Path(__file__).resolve().parents[2]
 APP = """
 import os, time
 from oncekeeper import App
@@ -77,26 +77,18 @@ class Nameless:
         else:
             become = ["unshare", f"--map-user={self._id}", f"--map-group={self._id}"]
         kept = {name: os.environ[name] for name in ("PATH", PORTS_VARIABLE) if name in os.environ}
-        done = subprocess.run(
+        done = run_program(
             [*become, self._python, "-m", "oncekeeper", *arguments, "--json"],
             cwd=self.folder,
             env=kept | {"PYTHONPATH": str(self.folder / "lib")},
-            capture_output=True,
-            text=True,
-            check=False,
         )
-        assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
         return json.loads(done.stdout)
 
 
 @pytest.fixture
 def user() -> Iterator[Nameless]:
-    found = subprocess.run(
-        [ROOT / "tools" / "get-python", "3.14"], capture_output=True, text=True, check=False
-    )
-    assert found.returncode == 0, found.stderr
     with tempfile.TemporaryDirectory(prefix="oncekeeper-") as folder:  # pytest's are closed to other users
-        made = Nameless(Path(folder), found.stdout.strip())
+        made = Nameless(Path(folder), tool("get-python", "3.14"))
         try:
             yield made
         finally:

@@ -18,6 +18,7 @@ from oncekeeper.connection.discovery import http_token
 from oncekeeper.node.cluster.directory import open_cluster, read_secret
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.other_systems import MACOS, WINDOWS, environment_of
+from tests.support.programs import run_program
 
 APP = """
 import os, subprocess, time
@@ -106,7 +107,7 @@ class Machine:
         (folder / "effects").touch()
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(words, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        return run_program(words, cwd=self.folder, env=self.environment, expect=None)
 
     def says(self, *words: str) -> str:
         ran = self.run(*words)

@@ -41,8 +41,7 @@ def test_each_task_runs_that_committed_work_has_submitted_and_no_other(
         cluster = stack.enter_context(
             RealCluster(tmp_path, nodes=1, env=env, app="tests.support.bookings:app")
         )
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         shop.app.use(cluster.client)
         handles = {name: shop.submit(name) for name in CASES}
         waiter = shop.waits.submit()
@@ -62,8 +61,7 @@ def test_a_handler_that_submits_66000_tasks_and_raises_once_has_each_of_them_run
     shop.create()
     env = {"BOOKINGS_URL": url, "BOOKINGS_OUTBOX": "False", "BOOKINGS_PAYOUTS": str(shop.payouts)}
     with RealCluster(tmp_path, nodes=1, env=env, app="tests.support.bookings:app") as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         shop.app.use(cluster.client)
         shop.spreads.submit(66_000).result(timeout=120)
         cluster.wait_idle()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
@@ -15,8 +14,8 @@ import pytest
 from packaging.requirements import Requirement
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE
+from tests.support.programs import ROOT, run_program
 
-ROOT = Path(__file__).resolve().parents[2]
 NOT_COPIED = shutil.ignore_patterns(
     ".*", "build", "dist", "*.egg-info", "__pycache__", "node_modules", "oncekeeper-*"
 )
@@ -202,8 +201,4 @@ def _run(command: list[str | Path], cwd: Path) -> str:
         "HOME": str(cwd),
         PORTS_VARIABLE: os.environ.get(PORTS_VARIABLE, ""),
     }
-    ran = subprocess.run(
-        command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=280, check=False
-    )
-    assert ran.returncode == 0, f"{command}: {ran.stdout}\n{ran.stderr}"
-    return ran.stdout
+    return run_program(command, cwd=cwd, env=environment, timeout=280).stdout

@@ -73,8 +73,7 @@ def test_accounts_keep_their_order_and_a_unique_task_has_one_id(
         tmp_path, nodes=nodes, app="tests.support.accounts_app:app", is_remote=is_remote
     ) as cluster:
         (runs := cluster.home / "runs").touch()
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         monkeypatch.setitem(app._clients, "", client := cluster.client)
         client.queue_of(book.name)  # waits for the handlers for as long as it takes
         submit_in_every_way(cluster, client)

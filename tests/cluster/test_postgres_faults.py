@@ -36,8 +36,7 @@ def server() -> Iterator[PostgresServer]:
 @pytest.fixture
 def cluster(server: PostgresServer, tmp_path: Path) -> Iterator[PostgresCluster]:
     with PostgresCluster(tmp_path, log_url(server.port)) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         yield cluster
 
 
@@ -72,8 +71,7 @@ def test_nodes_and_the_database_killed_under_load_go_on_where_they_were(
         server.start()
         wanted = load.tasks() + 100
         eventually("tasks are submitted while no node runs", partial(load.reached, wanted))
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
     cluster.judge(load)
 
 
@@ -93,8 +91,7 @@ def test_when_a_replica_takes_over_that_was_behind_no_task_runs_twice_and_the_lo
     try:
         replica.start()
         with PostgresCluster(tmp_path, log_url(server.port, replica.port)) as cluster:
-            cluster.start()
-            cluster.wait_up()
+            cluster.up()
             with Load(cluster) as load:
                 cluster.progress(200)
                 replica.kill()
@@ -129,8 +126,7 @@ def test_nodes_put_back_from_a_backup_learn_from_the_log_what_has_run(
     server: PostgresServer, tmp_path: Path
 ) -> None:
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         nodes_go_back_and_the_log_does_not(cluster, tmp_path)
 
 
@@ -138,16 +134,14 @@ def test_nodes_put_back_from_a_backup_learn_from_the_log_what_has_run(
 def test_nodes_in_whose_place_others_were_restored_stay_down(server: PostgresServer, tmp_path: Path) -> None:
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
         data, before, backup = cluster.cluster.dir, tmp_path / "before", str(tmp_path / "backup")
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.cli("backup", "create", backup)
         code, out, _ = ask_nodes("backup", "restore", backup, "--dir", str(tmp_path / "try"))
         assert (code, "still run, and take tasks from" in out) == (1, True), out
         cluster.kill("n1")
         data.rename(before)
         cluster.cli("backup", "restore", backup)
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         log = cluster.open_log()
         eventually("the restored cluster has left its mark", lambda: read_mark(log))
         log.close()
@@ -164,8 +158,7 @@ def test_a_restore_sees_running_nodes_also_behind_a_pooler(server: PostgresServe
     with pooled(server.port, tmp_path) as port, PostgresCluster(tmp_path, log_url(port), nodes=1) as cluster:
         backup = str(tmp_path / "backup")
         restore = ("backup", "restore", backup, "--dir", str(tmp_path / "try"))
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.cli("backup", "create", backup)
         assert "still run, and take tasks from" in cluster.cli(*restore, expect=1)["error"]
         cluster.stop()
@@ -177,8 +170,7 @@ def test_a_database_put_back_from_a_backup_runs_nothing_twice_and_the_loss_is_to
     server: PostgresServer, tmp_path: Path
 ) -> None:
     with PostgresCluster(tmp_path, log_url(server.port), nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
 
         def copy() -> None:
             # This restarts the server. The node counts lost tasks by what it has heard while it listened.

@@ -38,8 +38,7 @@ def run_until_the_lights_go_out(
     """Load the cluster, and kill every process of it at once; the acknowledged tasks are in its history."""
     recorder = PowerLossRecorder(cluster.cluster.dir, scratch)
     recorded = {name: recorder.env()[name] for name in ("LD_PRELOAD", "POWERLOSS_DIR", "POWERLOSS_LOG")}
-    cluster.start(env={**recorded, **(env or {})})
-    cluster.wait_up()
+    cluster.up(env={**recorded, **(env or {})})
     heard = scratch / "acknowledged"
     with heard.open("wb") as out:
         client = subprocess.Popen(

@@ -38,8 +38,7 @@ def test_priorities_order_a_backlog_and_stay_with_their_tasks(tmp_path: Path, lo
             client.submit("urgent.note", {"name": str(each)}, queue="default", priority=each)
             for each in priorities * 2
         ]
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         for handle in waiting:
             handle.result(120)
         order = (cluster.home / "order").read_text().split()

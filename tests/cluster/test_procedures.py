@@ -23,10 +23,10 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.postgres import running_postgres
 from tests.support.procedures import procedure
+from tests.support.programs import ROOT, run_program
 
 pytestmark = pytest.mark.nightly
 
-ROOT = Path(__file__).resolve().parents[2]
 APP = """
 import time
 from pathlib import Path
@@ -50,15 +50,7 @@ ssh() {{ (cd "../$1" && eval "${{2#cd /srv/shop && }}"); }}
 
 
 def shell(folder: Path, line: str) -> str:
-    done = subprocess.run(
-        ["sh", "-c", SHELL + line],
-        cwd=folder,
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+    done = run_program(["sh", "-c", SHELL + line], cwd=folder, env=child_environment())
     return done.stdout + done.stderr
 
 

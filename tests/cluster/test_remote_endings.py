@@ -9,6 +9,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.faulted_cluster import faulted_cluster
+from tests.support.programs import children
 
 nightly = pytest.mark.nightly
 
@@ -155,10 +156,6 @@ def test_as_process_1_a_worker_drains_and_leaves_no_zombies(cluster):
     cluster.open([700])
     assert cluster.workers.ended("first") == 0
     cluster.all_once([700])
-
-
-def children(pid):
-    return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 @nightly

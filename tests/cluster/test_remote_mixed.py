@@ -12,6 +12,7 @@ from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from tests.support import mixed_suite
 from tests.support.faulted_cluster import APP, faulted_cluster
+from tests.support.programs import run_program
 from tests.support.releases import LAST, SECOND, TODAY, Installation, build_wheel
 
 pytestmark = pytest.mark.nightly
@@ -44,16 +45,13 @@ def test_a_worker_says_that_the_nodes_are_of_a_release_without_workers(tmp_path)
         as_admin = dict(line.split("=", 1) for line in old.says("cluster", "env").splitlines())
         as_admin["ONCEKEEPER_TOKEN"] = http_token(read_secret(old.project / "oncekeeper-data"))
         for variables in ({}, as_admin):  # without them, it makes a worker's token from the data directory
-            ended = subprocess.run(
+            ended = run_program(
                 [Path(sys.executable).with_name("oncekeeper"), "worker", "shop:app"],
                 cwd=old.project,
                 env=old.environment | variables,
-                capture_output=True,
-                text=True,
                 timeout=100,
-                check=False,
+                expect=1,
             )
-            assert ended.returncode == 1
             (said,) = ended.stderr.splitlines()
             assert "a release that has no remote workers" in said
     finally:

@@ -46,8 +46,7 @@ def order(cluster: RealCluster, ending: str) -> None:
 @pytest.mark.nightly
 def test_the_submits_of_a_handler_exist_if_and_only_if_it_took_effect(tmp_path: Path) -> None:
     with coordinating(tmp_path, 1) as (cluster, workers):
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         workers.start("w1")
         workers.wait_connected()
         for ending in ("returns", "raises", "forks", "dies"):  # one by one, so that no other task dies, too
@@ -62,8 +61,7 @@ def test_the_submits_of_a_handler_exist_if_and_only_if_it_took_effect(tmp_path: 
 @pytest.mark.nightly
 def test_another_worker_stores_the_notes_of_one_that_was_killed(tmp_path: Path) -> None:
     with coordinating(tmp_path, 3) as (cluster, workers):
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         workers.start("first")
         workers.wait_connected()
         order(cluster, "hangs")

@@ -19,8 +19,7 @@ EVERY_MS = 200
 
 def test_each_time_takes_effect_once_though_the_leader_is_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         wanted = {"schedule": f"every {EVERY_MS}ms", "handler": "real.once", "body": {"name": "tick"}}
         shown = cluster.api().put("/v1/schedules/ticks", **wanted, catch_up="all")
         first_ms = first_time_ms(shown, EVERY_MS)
@@ -45,8 +44,7 @@ def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_p
 
         def deploy(schedule: str) -> None:
             cluster.stop(*cluster.running())
-            cluster.start(env={"ONCE_TEST_SCHEDULE": schedule})
-            cluster.wait_up()
+            cluster.up(env={"ONCE_TEST_SCHEDULE": schedule})
 
         def shown() -> list[tuple[str, str, bool]]:
             rows = cluster.api().get("/v1/schedules")["schedules"]
@@ -77,8 +75,7 @@ def test_the_schedules_of_the_code_are_those_of_the_code_that_started_last(tmp_p
 @pytest.mark.nightly
 def test_no_task_starts_beside_the_last_one_though_the_leader_is_killed(tmp_path: Path) -> None:
     with RealCluster(tmp_path) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
 
         def shown() -> dict[str, Any]:
             return cluster.api().get("/v1/schedules/ticks")
@@ -105,8 +102,7 @@ def test_no_task_starts_beside_the_last_one_though_the_leader_is_killed(tmp_path
         is_held_back()
         leader = cluster.leader()
         cluster.kill(leader)
-        cluster.start(leader)
-        cluster.wait_up()
+        cluster.up(leader)
         is_held_back()
         (cluster.home / "released" / "tick").touch()
         eventually("it fires again", lambda: len(cluster.sink.read()) >= 3)

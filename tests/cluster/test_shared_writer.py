@@ -22,8 +22,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealClus
         else:
             server = stack.enter_context(running_server())
             cluster = stack.enter_context(PostgresCluster(tmp_path, log_url(server.port)))
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         yield cluster
 
 

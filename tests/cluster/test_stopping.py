@@ -14,8 +14,7 @@ from tests.support.real_cluster import RealCluster
 def test_handlers_that_wait_for_their_children_do_not_hold_up_a_stop(tmp_path: Path) -> None:
     names = ("rerun", "retried")
     with RealCluster(tmp_path, nodes=1, app="tests.support.stopped_app:app") as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         tasks = [cluster.client.submit(f"stopped.{name}", {"name": name}) for name in names]
         eventually("both run", lambda: all((cluster.home / f"{name} runs").exists() for name in names))
         cluster.processes["n1"].terminate()
@@ -23,7 +22,6 @@ def test_handlers_that_wait_for_their_children_do_not_hold_up_a_stop(tmp_path: P
         (cluster.home / "stops").touch()
         assert cluster.stop() == {"n1": 0}
 
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         assert [task.result(60) for task in tasks] == [None, None]
         assert [(cluster.home / f"{name} effects").read_text() for name in names] == ["child\n"] * 2

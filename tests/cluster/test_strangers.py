@@ -30,8 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with RealCluster(tmp_path_factory.mktemp("strangers"), settings=settings) as cluster:
         resource.setrlimit(resource.RLIMIT_NOFILE, (USUAL_DESCRIPTORS, former[1]))
         try:
-            cluster.start()
-            cluster.wait_up()
+            cluster.up()
             yield cluster
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, former)
@@ -48,8 +47,7 @@ def test_the_cluster_goes_on_and_a_killed_node_comes_back_while_strangers_crowd_
             stack.enter_context(Faults(cluster.history).standing(each))
         cluster.kill(killed)
         ids = cluster.submit(count=20)
-        cluster.start(killed)
-        cluster.wait_up()
+        cluster.up(killed)
         eventually("the tasks have run", lambda: cluster.effects_of(ids) == [1] * 20)
     assert not any(FENCED in cluster.log_text(node) for node in cluster.nodes)
 

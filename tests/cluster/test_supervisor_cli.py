@@ -23,6 +23,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.browser import PATIENCE_MS, chromium
 from tests.support.cli_shop import ask_nodes, command, oncekeeper, show_task, whole_answer, write_app
 from tests.support.postgres import running_postgres
+from tests.support.programs import run_program
 from tests.support.prometheus import asked_metrics
 from tests.support.real_postgres import log_url
 
@@ -77,13 +78,8 @@ def test_a_program_elsewhere_submits_with_three_variables_and_may_do_nothing_els
     variables = oncekeeper(shared, "cluster", "env")
     write_app(tmp_path)  # another machine: it has the code, and no file of the cluster
     code = "import mini; handle = mini.add.submit(1, 2); print(handle.result(timeout=60)); handle.retry()"
-    ran = subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=tmp_path,
-        env={**child_environment(), **variables},
-        capture_output=True,
-        text=True,
-        check=False,
+    ran = run_program(
+        [sys.executable, "-c", code], cwd=tmp_path, env={**child_environment(), **variables}, expect=None
     )
     assert ran.stdout == "3\n", ran.stderr
     assert "the role of this token is submit; this needs operate" in ran.stderr

@@ -19,8 +19,7 @@ PARENT, STATE = f"00-{1:032x}-{2:016x}-01", "ot=th:8,shop=a b"
 
 def test_a_handler_gets_the_parent_and_the_state_of_its_own_submit(tmp_path: Path, is_remote: bool) -> None:
     with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app", is_remote=is_remote) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         handles = [
             (
                 cluster.client.submit(
@@ -43,8 +42,7 @@ def test_each_of_the_single_submits_that_a_node_joins_keeps_its_own_parent(
     tmp_path: Path, is_remote: bool
 ) -> None:
     with RealCluster(tmp_path, nodes=1, app="tests.support.seeing_app:app", is_remote=is_remote) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         parents = {keyed_id("default", str(n)): f"00-{n:032x}-{n:016x}-01" for n in range(1, 121)}
         rows = [
             TaskBatch(

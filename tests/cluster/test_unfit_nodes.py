@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
-from oncekeeper.chaos.harness.toxiproxy import DOWN, UP, Proxy, Toxiproxy
+from oncekeeper.chaos.harness.toxiproxy import DOWN, UP, Proxy
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.output import CliError
+from tests.support.delay_stage import proxies
 from tests.support.postgres import running_server
-from tests.support.real_cluster import APP_DIR
+from tests.support.programs import children
 from tests.support.real_postgres import PostgresCluster
 from tests.support.served_cluster import Load
 
@@ -25,25 +24,15 @@ pytestmark = pytest.mark.nightly  # tests/unit/node/session/test_fitness.py has 
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PostgresCluster, Proxy]]:
     """Only n1 reaches the database through the proxy, and only its application can be broken."""
     folder = tmp_path_factory.mktemp("unfit")
-    program = subprocess.run(
-        [APP_DIR / "tools" / "get-toxiproxy"], capture_output=True, text=True, check=True
-    )
-    proxies = Toxiproxy(Path(program.stdout.strip()), folder / "toxiproxy.log")
-    try:
-        with running_server() as server, pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PGPORT", str(server.port))
-            proxy = proxies.proxy("log", f"127.0.0.1:{server.port}")
-            url = "postgresql://postgres@127.0.0.1/postgres"
-            with PostgresCluster(folder, url, app="tests.support.breakable_app:app") as cluster:
-                broken = str(cluster.home / "broken")
-                cluster.start(
-                    "n1", env={"PGPORT": proxy.listen.partition(":")[2], "ONCE_TEST_BROKEN": broken}
-                )
-                cluster.start("n2", "n3")
-                cluster.wait_up()
-                yield cluster, proxy
-    finally:
-        proxies.close()
+    with proxies(folder) as toxiproxy, running_server() as server, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PGPORT", str(server.port))
+        proxy = toxiproxy.proxy("log", f"127.0.0.1:{server.port}")
+        url = "postgresql://postgres@127.0.0.1/postgres"
+        with PostgresCluster(folder, url, app="tests.support.breakable_app:app") as cluster:
+            broken = str(cluster.home / "broken")
+            cluster.start("n1", env={"PGPORT": proxy.listen.partition(":")[2], "ONCE_TEST_BROKEN": broken})
+            cluster.up("n2", "n3")
+            yield cluster, proxy
 
 
 def gives_way(cluster: PostgresCluster, lacks: str, title: str, strike: Callable[[], object]) -> Load:
@@ -87,10 +76,6 @@ def test_a_node_that_cannot_reach_the_log_gives_way_and_comes_back(
     load = gives_way(cluster, "log", "The task log cannot be used by n1", cut)
     proxy.heal()
     comes_back(cluster, load)
-
-
-def children(pid: int) -> list[int]:
-    return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def test_a_node_whose_workers_cannot_start_gives_way_and_comes_back(

@@ -21,8 +21,7 @@ def versions(cluster: RealCluster) -> dict[str, int]:
 
 def test_a_rolling_upgrade_loses_nothing_and_ends_with_the_new_rules(tmp_path: Path) -> None:
     with RealCluster(tmp_path, settings=FORMER) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         for node in cluster.nodes:
             cluster.submit("once", count=50)
             cluster.submit("reckon", count=50)
@@ -52,8 +51,7 @@ def test_nodes_with_the_old_application_leave_new_tasks_to_those_that_know_them(
     new = {"ONCE_TEST_NEW_APP": "1"}
     with RealCluster(tmp_path) as cluster:
         cluster.start("n1", "n2")
-        cluster.start("n3", env=new)
-        cluster.wait_up()
+        cluster.up("n3", env=new)
         # Each submit goes to one partition, so 48 of them reach every node.
         ids = [task_id for _ in range(48) for task_id in cluster.submit("novel", count=2)]
         waits = "tasks of 'real.novel' wait: the application of n3 has it, and not the one here"
@@ -61,7 +59,6 @@ def test_nodes_with_the_old_application_leave_new_tasks_to_those_that_know_them(
             eventually(f"{node} leaves them", lambda node=node: waits in cluster.log_text(node))
         for node in ("n1", "n2"):
             cluster.stop(node)
-            cluster.start(node, env=new)
-            cluster.wait_up()
+            cluster.up(node, env=new)
         cluster.check()
         assert cluster.effects_of(ids) == [1] * len(ids)

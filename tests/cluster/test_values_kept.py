@@ -74,8 +74,7 @@ def test_lines_go_on_in_order_after_a_restore(tmp_path: Path, log: str) -> None:
 
         shutil.rmtree(cluster.cluster.dir)
         cluster.cli("backup", "restore", str(tmp_path / "backup"))
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         submit_in_turns(stage, [*moved, "stays"], 2, 5)
         stage.submit("index", ["ends"] * 5)
         stage.open("stays")

@@ -53,8 +53,7 @@ def real_workers(directory: Path, app: str) -> Iterator[Run]:
 @contextmanager
 def remote_worker(directory: Path, app: str) -> Iterator[Run]:
     with RealCluster(directory, nodes=1, app=f"{seeing_app.__name__}:{app}", is_remote=True) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
 
         def run(handler: str, deed: str) -> tuple[str, object]:
             handle = cluster.client.submit(handler, {"deed": deed}, queue="other")

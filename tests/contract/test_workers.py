@@ -22,9 +22,9 @@ from oncekeeper.worker.deadlines import LIFE_AT
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
 from oncekeeper.worker.work_journal import DATA_AT
+from tests.support.programs import ROOT
 from tests.support.worker_pool import (
     LEASE_FOR_EVER,
-    ROOT,
     Bench,
     bench,
     body,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
 from oncekeeper.worker.messages import Ended, Mode, Part
 from tests.support.foreign_code import c_library, java_classes
+from tests.support.programs import run_program
 from tests.support.worker_pool import bench, body
 
 APPLICATION = """
@@ -127,9 +127,7 @@ def test_code_that_cannot_run_tasks_is_refused_by_name(tmp_path: Path) -> None:
     c_library(tmp_path / "half.c", tmp_path / "half.so")
     (tmp_path / "text.so").write_text("no library")
     (tmp_path / "load.py").write_text(LOAD)
-    done = subprocess.run(
-        [sys.executable, "load.py"], cwd=tmp_path, capture_output=True, text=True, check=True
-    )
+    done = run_program([sys.executable, "load.py"], cwd=tmp_path)
     assert done.stdout.replace(str(tmp_path), "FOLDER").splitlines() == [
         "NativeLibrary('none.so') cannot be loaded: FOLDER/none.so: cannot open shared object file: No such file "
         "or directory",

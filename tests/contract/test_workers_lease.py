@@ -14,7 +14,8 @@ from oncekeeper.host.systems import BOOT_CLOCK
 from oncekeeper.node.pools import watchdog
 from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
 from oncekeeper.worker.messages import APART, Culprit, Ended
-from tests.support.worker_pool import APP, LEASE_FOR_EVER, ROOT, Bench, bench, body, is_running, lines
+from tests.support.programs import ROOT
+from tests.support.worker_pool import APP, LEASE_FOR_EVER, Bench, bench, body, is_running, lines
 
 
 def now_ns() -> int:

@@ -18,6 +18,7 @@ from oncekeeper import App
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import HandlerMoved, WorkerEnded
 from oncekeeper.worker.messages import Ended
+from tests.support.programs import run_program
 from tests.support.worker_pool import bench, body, ended_workers, is_running, lines
 
 APP = f"{__name__}:app"
@@ -170,7 +171,7 @@ def test_a_program_counts_as_left_behind_while_it_runs() -> None:
         program.communicate()
         print(LeftBehind().look()(task, began))
     """
-    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    said = run_program([sys.executable, "-c", script])
     assert said.stdout.split() == ["True", "False"]
 
 

@@ -79,8 +79,7 @@ def test_a_node_that_is_killed_when_its_tasks_are_due_leaves_them_to_others_and_
     victim = next(iter(cluster.nodes))
     cluster.kill(victim)
     eventually("the others run them all", lambda: len(cluster.sink.read()) >= began + tasks)
-    cluster.start(victim)
-    cluster.wait_up()
+    cluster.up(victim)
     cluster.check()
     assert len(cluster.sink.read()) == began + tasks
 
@@ -93,13 +92,11 @@ def test_a_node_that_is_killed_at_any_step_loses_none_and_none_runs_twice(
     began = len(cluster.sink.read())
     victim = next(iter(cluster.nodes))
     cluster.kill(victim)
-    cluster.start(victim, crash_at=crash_at)
-    cluster.wait_up()
+    cluster.up(victim, crash_at=crash_at)
     due_ms = now_ms() + 4_000
     tasks = submit(cluster, 20, [due_ms + 50 * number for number in range(24)])
     assert cluster.died() == victim
-    cluster.start(victim)
-    cluster.wait_up()
+    cluster.up(victim)
     eventually("all have run", lambda: len(cluster.sink.read()) >= began + tasks)
     cluster.check()
     assert len(cluster.sink.read()) == began + tasks
@@ -134,8 +131,7 @@ def test_what_became_due_without_a_broker_runs_once_when_it_is_back(
 ) -> None:
     broker = private_kafka()
     with KafkaCluster(tmp_path, broker.bootstrap()) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         dues = [now_ms() + 15_000 + 20 * number for number in range(30)]
         tasks = submit(cluster, 10, dues, others="")
         eventually("all are handed on, or have run", lambda: handed_on(cluster) == tasks)

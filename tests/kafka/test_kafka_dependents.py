@@ -16,8 +16,7 @@ from tests.support.real_kafka import KafkaCluster
 @pytest.mark.nightly
 def test_dependents_and_submits_of_handlers_survive_kills_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap(), nodes=1) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         kill_between_dependents(cluster, 60)
         kill_a_handler_that_submits(cluster)
     delete_topics(kafka.bootstrap(), cluster.prefix)
@@ -27,8 +26,7 @@ def test_dependents_and_submits_of_handlers_survive_kills_on_kafka(kafka: Kafka,
 def test_flows_on_kafka(kafka: Kafka, tmp_path: Path) -> None:
     with KafkaCluster(tmp_path, kafka.bootstrap(), nodes=1, app=flows_suite.APP) as cluster:
         flows_suite.make_tables(cluster.home)
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         flows_suite.wait_and_explain(cluster)
         flows_suite.wait_behind_a_merge(cluster, kills=True)
         flows_suite.kill_during_flows(cluster, 30, kills=1)

@@ -45,8 +45,7 @@ def test_messages_of_other_clients_run_once_with_an_id_with_a_key_or_without(clu
     cluster.check()
     assert cluster.effects_of(ids) == [1] * len(ids)
     cluster.kill(*cluster.nodes)
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     cluster.check()
     assert cluster.effects_of(ids) == [1] * len(ids)
 
@@ -103,8 +102,7 @@ def test_what_kafka_deleted_unread_is_an_alarm_and_its_partition_waits_for_a_per
     client = admin(cluster.direct)
     for deleted in client.delete_records([TopicPartition(cluster.topic, 2, low)]).values():
         deleted.result(ANSWER_S)
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     eventually("the others go on", lambda: all(cluster.effects_of(others)))
     alarm = eventually(
         "the alarm",
@@ -138,8 +136,7 @@ def test_positions_that_a_person_set_back_bring_nothing_back_and_cost_no_claim(c
     log = cluster.open_log()
     assert sum(log.ends().values()) - sum(before.values()) >= REWOUND
     log.close()
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     cluster.check()
     assert cluster.sink.read() == effects
     new = cluster.asked() - asked

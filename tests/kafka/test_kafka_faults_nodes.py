@@ -41,8 +41,7 @@ def test_all_nodes_killed_at_once_under_load_go_on_where_they_were(cluster: Kafk
         cluster.kill(*cluster.nodes)
         wanted = load.tasks() + 100
         eventually("tasks are submitted while nobody is there", partial(load.reached, wanted))
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
     cluster.judge(load)
 
 
@@ -144,8 +143,7 @@ def test_one_slow_task_does_not_stop_its_partition_and_what_was_settled_above_it
     eventually("its partition is settled up to the end, but for it", is_settled_but_for_it)
     before = cluster.asked()
     cluster.kill(*cluster.nodes)
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     cluster.check()
     assert cluster.effects_of([slow, *above]) == [1] * (len(above) + 1)
     after = cluster.asked()
@@ -162,8 +160,7 @@ def test_what_is_in_flight_when_its_partition_moves_is_waited_for_and_taken_over
     eventually("two nodes share all", lambda: set(cluster.owners().values()) == {"n1", "n2"})
     ids = {partition: cluster.produce(partition, 2, wait="before") for partition in range(PARTITIONS)}
     held = {task_id: cluster.caught(task_id) for some in ids.values() for task_id in some}
-    cluster.start("n3")
-    cluster.wait_up()
+    cluster.up("n3")
     eventually("n3 has its share", lambda: "n3" in cluster.owners().values())
     owners = cluster.owners()
     moved = [partition for partition, owner in owners.items() if owner == "n3"]
@@ -184,7 +181,6 @@ def test_what_is_in_flight_when_its_partition_moves_is_waited_for_and_taken_over
         cluster.kill(node)
     for task_id in seconds.values():
         cluster.release(task_id)
-    cluster.start(*holders)
-    cluster.wait_up()
+    cluster.up(*holders)
     cluster.check()
     assert cluster.effects_of(held) == [1] * len(held)

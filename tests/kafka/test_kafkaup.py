@@ -28,8 +28,7 @@ from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.cli_shop import command, oncekeeper
 from tests.support.ctrl_c import listen_to_ctrl_c
 from tests.support.kafka_broker import create_topic, produce, started, stored
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.programs import ROOT, run_program
 
 
 @pytest.fixture
@@ -254,9 +253,7 @@ def test_a_kafka_of_ones_own_is_taken_and_an_old_one_is_not(monkeypatch, tmp_pat
 
 def get_kafka(**environment):
     given = {key: value for key, value in os.environ.items() if key not in VARIABLES}
-    return subprocess.run(
-        [ROOT / "tools" / "get-kafka"], capture_output=True, text=True, check=False, env=given | environment
-    )
+    return run_program([ROOT / "tools" / "get-kafka"], env=given | environment, expect=None)
 
 
 def test_the_tool_says_what_is_missing(tmp_path):

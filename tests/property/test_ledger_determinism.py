@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.programs import ROOT, run_program
 
 # Text hashes differ between the processes, and with them the order of every set and the layout of every dict.
 PROGRAM = """
@@ -19,10 +17,7 @@ for seed in range(6):
 
 def digests(hash_seed: str) -> str:
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM], env=environment, cwd=ROOT, capture_output=True, text=True, check=True
-    )
-    return done.stdout
+    return run_program([sys.executable, "-c", PROGRAM], env=environment, cwd=ROOT).stdout
 
 
 def test_processes_with_other_hash_seeds_reach_the_same_digests_and_tell_the_same_events() -> None:

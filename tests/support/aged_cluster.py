@@ -17,8 +17,7 @@ class AgedCluster(RealCluster):
     def __enter__(self) -> Self:
         """Leaves the nodes stopped."""
         try:
-            self.start()
-            self.wait_up()
+            self.up()
             self.stop()
         finally:
             self.close()

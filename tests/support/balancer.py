@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 from contextlib import contextmanager
-from pathlib import Path
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.connection.discovery import CA_VARIABLE, CLUSTER_VARIABLE
@@ -15,8 +14,8 @@ from oncekeeper.node.cluster.certs import make_all
 from oncekeeper.node.cluster.files import CertFiles
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import die_with
+from tests.support.programs import tool
 
-ROOT = Path(__file__).resolve().parents[2]
 _CONFIG = """global
     nbthread 1
     maxconn 400
@@ -39,9 +38,6 @@ def balancer(cluster, folder, *, ends_tls, host="127.0.0.1", namespace="", weigh
 
     ``ends_tls``: it has a certificate of another authority, and speaks HTTP. ``namespace``: the network in which it
     listens. ``weights``: how many connections each node gets in turn."""
-    found = subprocess.run([ROOT / "tools" / "get-haproxy"], capture_output=True, text=True, check=False)
-    if found.returncode:
-        raise RuntimeError(found.stderr)
     folder.mkdir()
     (port,) = free_ports(1)
     variables = {CLUSTER_VARIABLE: f"https://{host}:{port}"}
@@ -64,7 +60,7 @@ def balancer(cluster, folder, *, ends_tls, host="127.0.0.1", namespace="", weigh
     parent = os.getpid()
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(
-            [found.stdout.strip(), "-db", "-f", "haproxy.cfg"],
+            [tool("get-haproxy"), "-db", "-f", "haproxy.cfg"],
             cwd=folder,
             stdout=log,
             stderr=log,

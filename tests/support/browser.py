@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
-ROOT = Path(__file__).parents[2]
+from tests.support.programs import tool
+
 PATIENCE_MS = 60_000  # for a busy machine; nothing waits so long if all is well
 GO = """(screen) => new Promise((done) => {
   addEventListener('hashchange', () => requestAnimationFrame(() => requestAnimationFrame(done)), { once: true });
@@ -18,13 +17,6 @@ GO = """(screen) => new Promise((done) => {
 AXE = """async () => (await axe.run()).violations.flatMap((rule) => rule.nodes.map((node) =>
   `${rule.id}: ${node.failureSummary} ${node.html}`))"""
 Browse = Callable[[list[str]], AbstractContextManager[Page]]
-
-
-def tool(name: str) -> str:
-    """Returns the path that this script of tools/ prints."""
-    found = subprocess.run([ROOT / "tools" / name], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
-    return found.stdout.strip()
 
 
 @contextmanager

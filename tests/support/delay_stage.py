@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -28,11 +27,11 @@ from oncekeeper.connection.discovery import tls_context
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, parse_id
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import time_text
+from tests.support.programs import tool
 from tests.support.real_cluster import RealCluster
 from tests.support.stamps import Stamp, boot_ns, read_stamps
 from tests.support.watched_schedule import Watched, wall_ms
 
-ROOT = Path(__file__).resolve().parents[2]
 HOUR_MS = 3_600_000
 FAR_MS = HOUR_MS // 2
 """Later than any test takes: what is due then falls due when the clocks are set (``Stage.fall_due``)."""
@@ -259,15 +258,8 @@ class Stage:
         return self.links.cut(f"{node} cut off", [(node, each) for each in others])
 
 
-@contextmanager
-def proxies(folder: Path) -> Iterator[Toxiproxy]:
-    found = subprocess.run([ROOT / "tools" / "get-toxiproxy"], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
-    server = Toxiproxy(Path(found.stdout.strip()), folder / "toxiproxy.log")
-    try:
-        yield server
-    finally:
-        server.close()
+def proxies(folder: Path) -> closing[Toxiproxy]:
+    return closing(Toxiproxy(Path(tool("get-toxiproxy")), folder / "toxiproxy.log"))
 
 
 @contextmanager

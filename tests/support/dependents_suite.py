@@ -39,8 +39,7 @@ def kill_between_dependents(cluster: RealCluster, group_size: int) -> None:
     eventually("the dependents are stored", are_stored)
     tree = cluster.cli("task", "tree", id_text(next(iter(last))))
     assert sum(sum(part["states"].values()) for part in tree["before"]) == group_size + 1
-    for node in cluster.running():
-        cluster.kill(node)
+    cluster.kill(*cluster.running())
     cluster.start()
     cluster.check()
     order = [name for name, _, _ in cluster.sink.read()]
@@ -56,10 +55,8 @@ def kill_a_handler_that_submits(cluster: RealCluster) -> None:
         ran = len(cluster.sink.read())
         (task_id,) = cluster.submit("split", wait=place)
         cluster.caught(task_id)
-        for node in cluster.running():
-            cluster.kill(node)
-        cluster.start()
-        cluster.wait_up()
+        cluster.kill(*cluster.running())
+        cluster.up()
         cluster.wait_idle()
         assert cluster.state(task_id) == "executed"
         assert len(cluster.sink.read()) == ran + 2

@@ -18,6 +18,7 @@ import psycopg
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
+from tests.support.programs import run_program
 
 SITE = Path(__file__).with_name("django_site")
 
@@ -63,15 +64,9 @@ class DjangoProject:
 
     def python(self, *arguments: str, expect: int = 0, **variables: str) -> str:
         """Returns what the program printed. If it must fail, also its errors."""
-        ran = subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.folder,
-            env=self.environment | variables,
-            capture_output=True,
-            text=True,
-            check=False,
+        ran = run_program(
+            [sys.executable, *arguments], cwd=self.folder, env=self.environment | variables, expect=expect
         )
-        assert ran.returncode == expect, ran.stdout + ran.stderr
         return ran.stdout.strip() + (ran.stderr if expect else "")
 
     def manage(self, *arguments: str, expect: int = 0, **variables: str) -> str:

@@ -82,10 +82,8 @@ def wait_behind_a_merge(cluster: RealCluster, kills: bool = False) -> None:
     closed.unlink()
     eventually("the lead has run", lambda: merged.status() == "executed", WAIT_S)
     if kills:
-        for node in cluster.running():
-            cluster.kill(node)
-        cluster.start()
-        cluster.wait_up()
+        cluster.kill(*cluster.running())
+        cluster.up()
     eventually(
         "the log has the link",
         lambda: client.with_log(partial(children_of, [parse_id(merged.id)])).leads,
@@ -112,10 +110,8 @@ def kill_during_flows(cluster: RealCluster, count: int, kills: int) -> None:
             root = client.submit("flow.at_return", {"flow": flow}, queue="default")
             client.submit("flow.end", {"flow": flow}, queue="default", after=root.with_children)
         eventually("a leaf is written", lambda: len(rows(cluster.home, "leaves", "k")) > written, WAIT_S)  # noqa: B023
-        for node in cluster.running():
-            cluster.kill(node)
-        cluster.start()
-        cluster.wait_up()
+        cluster.kill(*cluster.running())
+        cluster.up()
     eventually("all flows have ended", lambda: len(rows(cluster.home, "ends", "k")) >= count, WAIT_S)
     cluster.wait_idle()
     assert rows(cluster.home, "ends", "k") == [(flow, len(LEAVES)) for flow in flows]

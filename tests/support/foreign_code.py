@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import run_program
+
 BRIEF = "-J-XX:TieredStopAtLevel=1"  # a tool of Java that runs for a second gains nothing from more
 
 
@@ -23,7 +25,7 @@ def _compiler(name: str) -> str:
 @functools.cache
 def header_folder() -> str:
     command = [sys.executable, "-m", "oncekeeper.foreign"]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+    return run_program(command).stdout.strip()
 
 
 def c_library(source: Path, library: Path) -> None:

@@ -22,8 +22,7 @@ def graph_of(cluster: RealCluster, task: str) -> dict[str, Any]:
 def check_graphs(cluster: RealCluster, photos: int) -> None:
     with closing(sqlite3.connect(cluster.home / "shop.db")) as database:
         database.execute("CREATE TABLE bookings (number)")
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
 
     def submit(handler: str, body: dict[str, Any], **more: Any) -> str:
         return cluster.api().post("/v1/tasks", {"handler": handler, "body": body, **more})["ids"][0]

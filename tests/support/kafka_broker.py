@@ -16,7 +16,6 @@ import contextlib
 import os
 import shutil
 import struct
-import subprocess
 import tempfile
 import time
 import uuid
@@ -50,8 +49,8 @@ from oncekeeper.chaos.local_kafka.broker import Broker, Kafka
 from oncekeeper.chaos.local_kafka.broker import started as started_brokers
 from oncekeeper.chaos.local_kafka.fetch import OLDEST
 from oncekeeper.chaos.local_kafka.layout import PLAIN
+from tests.support.programs import tool
 
-ROOT = Path(__file__).resolve().parents[2]
 VERSION_VARIABLE = "ONCE_TEST_KAFKA"
 _NOT_YET = (
     KafkaError.UNKNOWN_TOPIC_OR_PART,
@@ -167,10 +166,8 @@ class ProxiedKafka:
 @contextlib.contextmanager
 def proxied(directory: Path, **options: Any) -> Iterator[ProxiedKafka]:
     """``proxy.add``, ``proxy.enable`` and ``proxy.heal`` as chaos/harness/toxiproxy.py has them."""
-    found = subprocess.run([ROOT / "tools" / "get-toxiproxy"], capture_output=True, text=True, check=False)
-    assert found.returncode == 0, found.stderr
     directory.mkdir(parents=True, exist_ok=True)
-    toxiproxy = Toxiproxy(Path(found.stdout.strip()), directory / "toxiproxy.log")
+    toxiproxy = Toxiproxy(Path(tool("get-toxiproxy")), directory / "toxiproxy.log")
     try:
         kafka = Kafka.create(
             directory / "kafka", version=tested_version(), listeners={"PROXIED": "PLAINTEXT"}, **options

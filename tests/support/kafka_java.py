@@ -11,13 +11,13 @@ import fcntl
 import hashlib
 import os
 import shutil
-import subprocess
 import tempfile
 from pathlib import Path
 
 from oncekeeper.chaos.local_kafka.broker import Kafka, format_brokers
 from oncekeeper.chaos.local_kafka.fetch import cache_path, find_java, get_jars
 from oncekeeper.chaos.local_kafka.layout import KafkaError
+from tests.support.programs import run_program
 
 VARIABLE = "JDK_JAVA_OPTIONS"  # what every `java` takes before its own options
 CHEAP = "-XX:TieredStopAtLevel=1"
@@ -53,7 +53,7 @@ def _fingerprint() -> str:
     """Of what an archive is good for: this Java and these jars."""
     jars = get_jars(print)
     java = find_java()
-    said = subprocess.run([java, "-version"], capture_output=True, text=True, check=True).stderr
+    said = run_program([java, "-version"]).stderr
     stats = [(jar.name, jar.stat().st_size, jar.stat().st_mtime_ns) for jar in sorted(jars.glob("*.jar"))]
     return hashlib.blake2b(repr((java, said, str(jars), stats)).encode(), digest_size=8).hexdigest()
 

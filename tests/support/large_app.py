@@ -50,8 +50,7 @@ def archive(number: int, pdf: str) -> None:
 
 
 def send_in_all_ways(cluster: RealCluster) -> None:
-    cluster.start()
-    cluster.wait_up()
+    cluster.up()
     client, largest = cluster.client, PDF + "x" * ((16 << 20) - 5_000_100)
     first = client.submit("large.mail", {"way": "python", "pdf": largest})
     after = client.submit("large.measure", {}, after=first)

@@ -19,7 +19,8 @@ from oncekeeper.chaos.harness.shim import Shim
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.free_ports import free_ports
 from tests.support import old_rules
-from tests.support.releases import ROOT, Installation, build_wheel
+from tests.support.programs import ROOT
+from tests.support.releases import Installation, build_wheel
 
 APP = """
 import os

@@ -38,7 +38,8 @@ from tests.support.kafka_broker import (
 )
 from tests.support.old_data import differences, give_free_ports, set_clock
 from tests.support.postgres import running_postgres
-from tests.support.releases import FIRST, ROOT, Installation, build_wheel, has_rules
+from tests.support.programs import ROOT, tool
+from tests.support.releases import FIRST, Installation, build_wheel, has_rules
 
 APP = """
 import os
@@ -193,7 +194,7 @@ def _url(port: int) -> str:
 
 
 def _dump(url: str) -> str:
-    programs = subprocess.check_output([ROOT / "tools" / "get-postgres"], text=True).strip()
+    programs = tool("get-postgres")
     dump = subprocess.check_output([f"{programs}/pg_dump", "--inserts", "--no-owner", url], text=True)
     return re.sub(r"(?m)^(\\(un)?restrict|SET transaction_timeout) .*\n", "", dump)  # not SQL of each version
 

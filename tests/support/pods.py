@@ -21,6 +21,7 @@ import yaml
 from oncekeeper.node.cluster.containers import write_files
 from oncekeeper.node.cluster.free_ports import free_ports
 from oncekeeper.node.cluster.spawning import child_environment
+from tests.support.programs import run_program
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 KUBERNETES = DEPLOY / "kubernetes"
@@ -114,7 +115,7 @@ class Pods:
     def exec(self, name: str, *arguments: str) -> tuple[int, str]:
         """Runs `oncekeeper` as `kubectl exec` does. Returns its exit code and what it said."""
         command = [str(Path(sys.executable).with_name("oncekeeper")), *arguments]
-        ended = subprocess.run(command, env=self._env(name), capture_output=True, text=True, check=False)
+        ended = run_program(command, env=self._env(name), expect=None)
         return ended.returncode, ended.stdout + ended.stderr
 
     def _env(self, name: str) -> dict[str, str]:

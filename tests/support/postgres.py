@@ -31,8 +31,8 @@ from sqlalchemy import event
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.log.postgresql.urls import split_schema
 from oncekeeper.node.cluster.free_ports import free_ports
+from tests.support.programs import tool
 
-ROOT = Path(__file__).parents[2]
 FAST = "-c fsync=off -c full_page_writes=off -c max_prepared_transactions=4 -c shared_buffers=16MB"
 AS_GUEST = os.environ.get("ONCEKEEPER_TESTS_AS_GUEST") == "1"
 not_as_guest = pytest.mark.skipif(AS_GUEST, reason="the test needs a superuser, or a session of its own")
@@ -43,10 +43,7 @@ class PostgresServer:
     """A server on 127.0.0.1 with the user and database ``postgres``. ``of``: it is a replica of that server."""
 
     def __init__(self, of: PostgresServer | None = None) -> None:
-        found = subprocess.run([ROOT / "tools" / "get-postgres"], capture_output=True, text=True, check=False)
-        if found.returncode:
-            raise RuntimeError(found.stderr)
-        self._programs = Path(found.stdout.strip())
+        self._programs = Path(tool("get-postgres"))
         # The server refuses to run as root, and pytest's own directories are closed to other users.
         self._home = Path(tempfile.mkdtemp(prefix="oncekeeper-pg-"))
         self._account: dict[str, Any] = {}
@@ -174,9 +171,6 @@ def pooled(
 ) -> Iterator[int]:
     """The port of a PgBouncer in front of a server, which gives each transaction another connection. It logs in as
     ``user``, whatever its clients say."""
-    found = subprocess.run([ROOT / "tools" / "get-pgbouncer"], capture_output=True, text=True, check=False)
-    if found.returncode:
-        raise RuntimeError(found.stderr)
     (port,) = free_ports(1)
     settings = folder / "pgbouncer.ini"
     settings.write_text(
@@ -189,7 +183,7 @@ def pooled(
     with settings.open() as source, log.open("wb") as output:
         account = {"user": "nobody"} if os.geteuid() == 0 else {}
         process = subprocess.Popen(
-            [found.stdout.strip(), f"/dev/fd/{source.fileno()}"],
+            [tool("get-pgbouncer"), f"/dev/fd/{source.fileno()}"],
             pass_fds=[source.fileno()],
             stdout=output,
             stderr=output,

@@ -109,6 +109,11 @@ class RealCluster(NodeProcesses):
             self._watcher = threading.Thread(target=self._watch_positions, daemon=True)
             self._watcher.start()
 
+    def up(self, *nodes: str, **how: Any) -> None:
+        """Starts these nodes, or all, and waits until the cluster takes work."""
+        self.start(*nodes, **how)
+        self.wait_up()
+
     def start_node(
         self, node: str, settings: Mapping[str, object] | None = None, env: Mapping[str, str] | None = None
     ) -> None:

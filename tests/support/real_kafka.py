@@ -106,8 +106,7 @@ def working(folder: Path, servers: str, *, witnessed: bool = False, **options: A
     if witnessed:
         options["settings"] = {"record_history": str(folder / "home" / "witness.jsonl")}
     with KafkaCluster(folder, servers, **options) as cluster:
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         yield cluster
 
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.programs import ROOT, run_program
+
 RELEASES = {"107214b7": "0.1.0", "ea6472ef": "0.1.1", "f5bdbb83": "0.2.0"}
 """The commit and the version of each release, the oldest first. The second one calls itself 0.1.0, too."""
 FIRST, SECOND, *_, LAST = RELEASES
@@ -70,11 +71,7 @@ class Installation:
         self.run(self.python, "-m", "pip", "install", *offline, wheel)
 
     def run(self, *command: str | Path) -> str:
-        ran = subprocess.run(
-            command, cwd=self.project, env=self.environment, capture_output=True, text=True, check=False
-        )
-        assert ran.returncode == 0, f"{command}: {ran.stdout}\n{ran.stderr}"
-        return ran.stdout
+        return run_program(command, cwd=self.project, env=self.environment).stdout
 
     def says(self, *arguments: str) -> str:
         return self.run(self.python.with_name("oncekeeper"), *arguments)

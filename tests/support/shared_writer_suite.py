@@ -113,8 +113,7 @@ def the_writer_and_its_node_are_killed(cluster: RealCluster) -> None:
         eventually("another node's writer", lambda: {name for name, _ in writers(cluster)} - {node})
         programs.use_writer()
         programs.end()
-    cluster.start(node)
-    cluster.wait_up()
+    cluster.up(node)
     judge(cluster, programs)
 
 

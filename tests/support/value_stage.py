@@ -253,8 +253,7 @@ class Stage:
 @contextmanager
 def staged(cluster: RealCluster) -> Iterator[Stage]:
     with cluster, closing((stage := Stage(cluster)).program):
-        cluster.start()
-        cluster.wait_up()
+        cluster.up()
         cluster.stop_watching()
         yield stage
 

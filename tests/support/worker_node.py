@@ -20,7 +20,8 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStarted
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker.messages import Mode, Report, Work
-from tests.support.worker_pool import APP, DEADLINE_S, ROOT, environment
+from tests.support.programs import ROOT
+from tests.support.worker_pool import APP, DEADLINE_S, environment
 
 
 class NodeProcess:

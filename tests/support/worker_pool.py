@@ -13,8 +13,8 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerEnded, WorkerStarted
 from oncekeeper.node.pools.pools import WorkerPools
 from oncekeeper.worker.messages import Ended, Mode, Part, Report, Work
+from tests.support.programs import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 APP = "tests.support.worker_app:app"
 LEASE_FOR_EVER = 2**62
 DEADLINE_S = 60
