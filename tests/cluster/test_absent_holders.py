@@ -11,7 +11,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.program import run
 from oncekeeper.errors import ClusterUnreachable
 from oncekeeper.node.cluster.directory import create
-from tests.support.faulted_cluster import APP, faulted_cluster
+from tests.support.remote_cluster import remote_cluster
 
 pytestmark = pytest.mark.nightly
 
@@ -26,8 +26,7 @@ def absent(nodes, node="n1"):
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
     times = {"worker_lease_ms": 6_000, "grace_ms": 1_000, "grace_ms_max": 600_000}
-    with faulted_cluster(tmp_path_factory.mktemp("absent"), nodes=1, **times) as made:
-        made.start_nodes()
+    with remote_cluster(tmp_path_factory.mktemp("absent"), nodes=1, **times) as made:
         yield made
 
 
@@ -53,7 +52,7 @@ def test_a_worker_that_is_back_after_a_grace_finishes_its_hold_task_and_testifie
 
 def test_a_person_ends_the_wait_for_a_dead_worker(shared, capsys):
     def command(*words):
-        return run([*words, "--cluster", str(shared.home / "data")])
+        return run([*words, "--cluster", str(shared.nodes.cluster.dir)])
 
     shared.start_worker("dead")
     shared.start_gated([3], "unchecked")
@@ -70,8 +69,7 @@ def test_a_person_ends_the_wait_for_a_dead_worker(shared, capsys):
 
 
 def test_a_task_that_is_cancelled_while_its_node_is_absent_stops_when_the_node_is_back(tmp_path):
-    with faulted_cluster(tmp_path, APP, grace_ms=600_000, grace_ms_max=600_000) as cluster:
-        cluster.start_nodes()
+    with remote_cluster(tmp_path, coordinate_only=False, grace_ms=600_000, grace_ms_max=600_000) as cluster:
         cluster.start_gated([1])
         holder = next(each["node"] for each in cluster.nodes.status()["nodes"] if each["running"])
         other = min(set(cluster.nodes.names) - {holder})

@@ -36,8 +36,7 @@ def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path) -> Non
 
 def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Path) -> None:
     with AgedCluster(tmp_path, nodes=1, app=flows_suite.APP, settings=OFTEN) as cluster:
-        flows_suite.make_tables(cluster.home)
-        cluster.up()
+        flows_suite.start(cluster)
         flows_suite.wait_behind_a_merge(cluster, kills=True)
         flows_suite.kill_during_flows(cluster, 40, kills=2)
 

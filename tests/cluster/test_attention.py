@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,11 +14,9 @@ import sqlalchemy as sa
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.errors import KeyConflict
-from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import PLACES, place_settings, remote_workers
-from tests.support.real_cluster import ALONE
+from tests.support.places import PLACES, cluster_up, imported_app
 
 APP = """
 from pathlib import Path
@@ -28,6 +24,7 @@ from pathlib import Path
 import sqlalchemy as sa
 
 from oncekeeper import App
+from recorder import record
 
 here = Path(__file__).parent
 engine = sa.create_engine(f"sqlite:///{here}/shop.db")
@@ -36,8 +33,7 @@ app = App("stuckshop", outbox=engine)
 
 @app.task(on_doubt="rerun")
 def note(text: str) -> None:
-    with open(here / "effects", "a") as file:
-        file.write(text + "\\n")
+    record("effects", text)
 
 
 @app.task(kind="pulled", on_doubt="rerun")
@@ -90,24 +86,12 @@ class Shop:
 @pytest.fixture(scope="module", params=PLACES)
 def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("attention")
-    (folder / "stuckshop.py").write_text(APP)
-    # A node that loses its session forgets what is stuck, until it has looked again.
-    settings = {**ALONE, "stall_ms": 1200}
-    place = place_settings("stuckshop:app", request.param)
-    create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=settings, **place)
-    oncekeeper(folder, "cluster", "up", "--detach")
-    try:
-        with (
-            remote_workers(folder, "stuckshop:app", int(request.param)) as workers,
-            pytest.MonkeyPatch.context() as patch,
-        ):
-            patch.syspath_prepend(folder)
-            patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
-            oncekeeper(folder, "wait", "--idle", "--timeout", "60")  # then the table is there
-            yield Shop(folder, importlib.import_module("stuckshop"), workers)
-    finally:
-        sys.modules.pop("stuckshop", None)
-        oncekeeper(folder, "cluster", "down", "--timeout", "5")
+    with (
+        imported_app(folder, "stuckshop", APP) as tasks,
+        cluster_up(folder, "stuckshop:app", workers=int(request.param), stall_ms=1200) as workers,
+    ):
+        oncekeeper(folder, "wait", "--idle", "--timeout", "60")  # then the table is there
+        yield Shop(folder, tasks, workers)
 
 
 @pytest.fixture

@@ -13,41 +13,38 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.cli.api import connect_directory
 from oncekeeper.message.times import wall_ms
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import cluster_up
+from tests.support.recorder import write_module
 
 pytestmark = pytest.mark.nightly
 
 APP = """
 import time
-from pathlib import Path
 from oncekeeper import App, current_task
+from recorder import record
 
 app = App("mill", on_doubt="hold", retries=1, retry_delay="10ms")
-
-
-def note(handler, how):
-    with Path(__file__).with_name("effects").open("a") as file:
-        file.write(f"{handler} {how}\\n")
 
 
 @app.task(queue=app.queue("slow"))
 def grind(number: int) -> None:
     began = time.monotonic()
     time.sleep(0.05)
-    note("mill.grind", "executed")
-    note("ms", (time.monotonic() - began) * 1000)
+    record("effects", "mill.grind", "executed")
+    record("effects", "ms", (time.monotonic() - began) * 1000)
 
 
 @app.task
 def sift(number: int) -> None:
     fails = number % 10 == 0 or (number % 10 == 1 and current_task().attempt == 1)
-    note("mill.sift", "failed" if fails else "executed")
+    record("effects", "mill.sift", "failed" if fails else "executed")
     if fails:
         raise ValueError("a stone")
 """
 
 
 def test_the_sums_of_all_nodes_agree_with_the_effects_across_a_restart(tmp_path: Path) -> None:
-    (tmp_path / "mill.py").write_text(APP)
+    write_module(tmp_path, "mill", APP)
     tasks = [
         {"handler": name, "body": {"number": n}} for name in ("mill.grind", "mill.sift") for n in range(30)
     ]
@@ -64,8 +61,7 @@ def test_the_sums_of_all_nodes_agree_with_the_effects_across_a_restart(tmp_path:
 
     began_ms = wall_ms()
     for rounds in (1, 2):
-        oncekeeper(tmp_path, "cluster", "up", "--app", "mill:app", "--nodes", "3", "--detach")
-        try:
+        with cluster_up(tmp_path, "mill:app", "--nodes", "3"):
             oncekeeper(tmp_path, "submit", "--file", "tasks.jsonl")
             eventually(
                 "all attempts are counted",
@@ -75,8 +71,6 @@ def test_the_sums_of_all_nodes_agree_with_the_effects_across_a_restart(tmp_path:
             )
             answers = [charts(period=period) for period in ("hour", "day", "week")]
             slow = charts(queue="slow")["total"]
-        finally:
-            oncekeeper(tmp_path, "cluster", "down")
         lines = [tuple(line.split()) for line in (tmp_path / "effects").read_text().splitlines()]
         effects = Counter(line for line in lines if line[0] != "ms")
         for answer in answers:

@@ -23,7 +23,8 @@ import pytest
 
 from oncekeeper import Client
 from oncekeeper.dedup.ids import parse_id
-from tests.support.real_cluster import APP_DIR, RealCluster
+from tests.support.programs import ROOT
+from tests.support.real_cluster import RealCluster
 
 Told = list[tuple[str, str]]  # (id, name) of acknowledged tasks
 
@@ -33,7 +34,7 @@ def running(cluster: RealCluster, *command: str, fd: int = -1) -> Iterator[subpr
     """A Python program that submits to ``cluster``. It ends when its standard input is closed, or by SIGTERM."""
     with subprocess.Popen(
         [sys.executable, "-m", *command],
-        cwd=APP_DIR,
+        cwd=ROOT,
         env={**os.environ, **cluster.environment, "ONCEKEEPER_CLUSTER": str(cluster.cluster.dir)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

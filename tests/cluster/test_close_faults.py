@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from oncekeeper import ClusterUnreachable, Refused
 from oncekeeper.chaos.harness.waiting import eventually
-from tests.support.postgres import running_postgres
-from tests.support.real_cluster import RealCluster
-from tests.support.real_postgres import log_url
+from tests.support.real_postgres import cluster_on
 
 pytestmark = pytest.mark.nightly
-NODES = ("n1", "n2", "n3")
 
 
 @pytest.mark.parametrize("log", ["embedded", "postgresql"])
 def test_a_closed_dead_letter_never_runs_and_a_retried_one_runs_once(tmp_path: Path, log: str) -> None:
-    with ExitStack() as stack:
-        settings = {} if log == "embedded" else {"log": log_url(stack.enter_context(running_postgres()))}
-        cluster = stack.enter_context(RealCluster(tmp_path, log_settings=settings))
-        cluster.up(*NODES)
+    with cluster_on(log, tmp_path) as cluster:
+        cluster.up(*cluster.nodes)
         ids = list(cluster.submit("spoilt", count=60))
         eventually("all are dead letters", lambda: len(list(cluster.client.tasks("dead"))) == len(ids))
         (cluster.home / "released" / "spoilt").touch()
@@ -50,8 +44,8 @@ def test_a_closed_dead_letter_never_runs_and_a_retried_one_runs_once(tmp_path: P
                 for verb in (("close", "retry"), ("retry", "close"))[at % 2]
             ]
             eventually("a third is answered", lambda: len(answers) >= 40)
-            cluster.kill(*NODES)
-            cluster.start(*NODES)
+            cluster.kill(*cluster.nodes)
+            cluster.start(*cluster.nodes)
             for each in asked:
                 each.result()
         states = ["cancelled" if answers["close", each] else "executed" for each in ids]

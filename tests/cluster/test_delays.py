@@ -13,21 +13,16 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId, id_text, parse_id
 from oncekeeper.errors import Refused
+from oncekeeper.message.times import wall_ms
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.real_cluster import RealCluster
-
-NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with RealCluster(tmp_path_factory.mktemp("delays")) as running:
-        running.up(*NODES)
+        running.up()
         yield running
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def submit(
@@ -50,12 +45,8 @@ def started_ms(cluster: RealCluster, task_id: TaskId) -> int:
     return int(min(map(datetime.fromisoformat, filter(None, starts))).timestamp() * 1000)
 
 
-def state(cluster: RealCluster, task_id: TaskId) -> str:
-    return str(cluster.api().get(f"/v1/tasks/{id_text(task_id)}")["state"])
-
-
 def test_no_task_starts_before_its_time_and_idle_waits_for_all(cluster: RealCluster) -> None:
-    begin = now_ms()
+    begin = wall_ms()
     dues = {
         each: begin + 300 + 700 * number
         for number in range(6)
@@ -77,7 +68,7 @@ def test_one_that_is_due_in_a_moment_is_rescheduled_too(cluster: RealCluster, th
     moved: dict[TaskId, float] = {}
     late: list[str] = []
     for number in range(8):
-        (task_id,) = submit(cluster, 1, now_ms() + 1_800, then)
+        (task_id,) = submit(cluster, 1, wall_ms() + 1_800, then)
         try:
             wanted = cluster.client.handle(task_id).reschedule(delay=0.2 if number % 2 else 4.0)
         except Refused as error:
@@ -111,7 +102,7 @@ def test_a_retry_is_brought_forward(cluster: RealCluster, delay_s: int) -> None:
             return False
 
     eventually("it is rescheduled", is_moved)
-    eventually("it is executed", lambda: state(cluster, task_id) == "executed")
+    eventually("it is executed", lambda: cluster.state(task_id) == "executed")
     assert cluster.effects_of([task_id]) == [1]
 
 
@@ -124,10 +115,10 @@ def test_a_retry_that_waits_in_memory_is_refused_with_the_reason(cluster: RealCl
 
 
 def test_a_cancel_that_races_with_the_due_time_has_one_winner_and_says_which(cluster: RealCluster) -> None:
-    due = now_ms() + 2_500
+    due = wall_ms() + 2_500
     ids = submit(cluster, 40, due)
     cancelled: set[TaskId] = set()
-    time.sleep(max(0.0, (due - 400 - now_ms()) / 1000))
+    time.sleep(max(0.0, (due - 400 - wall_ms()) / 1000))
     for task_id in ids:
         try:
             cluster.client.cancel(task_id)
@@ -145,7 +136,7 @@ def test_a_task_that_is_due_in_the_past_runs_now_and_the_answer_says_so(cluster:
     assert answer["past"] == 1
     (task_id,) = map(parse_id, answer["ids"])
     cluster.acknowledged([task_id], "once")
-    eventually("it runs", lambda: state(cluster, task_id) == "executed")
+    eventually("it runs", lambda: cluster.state(task_id) == "executed")
     refused = cluster.cli("task", "reschedule", id_text(task_id), "--at", "tomorrow", expect=2)
     assert refused["error"].startswith("at: ")
 
@@ -176,16 +167,16 @@ def test_a_paused_queue_holds_no_position_and_gets_its_tasks_back_from_whichever
 
 
 def test_nothing_is_lost_or_runs_twice_when_nodes_die_as_many_tasks_fall_due(cluster: RealCluster) -> None:
-    due = now_ms() + 4_000
+    due = wall_ms() + 4_000
     for number in range(20):
         submit(cluster, 100, due + 50 * number, "enqueue" if number % 5 == 4 else "")
     cluster.wait_committed()
-    time.sleep(max(0.0, (due - now_ms()) / 1000))
+    time.sleep(max(0.0, (due - wall_ms()) / 1000))
     cluster.kill("n1")
     cluster.start("n1")
     eventually("n1 is up", cluster.all_take_work)
-    cluster.kill(*NODES)
-    cluster.up(*NODES)
+    cluster.kill(*cluster.nodes)
+    cluster.up()
     cluster.wait_idle()
 
 

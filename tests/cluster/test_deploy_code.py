@@ -14,7 +14,8 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
 from tests.support.cli_shop import ask_nodes
-from tests.support.real_cluster import APP_DIR, RealCluster
+from tests.support.programs import ROOT
+from tests.support.real_cluster import RealCluster
 
 NEW = "import os\nos.environ['ONCE_TEST_NEW_APP'] = '1'\n"
 MODULE = "tests/support/real_app.py"
@@ -24,7 +25,7 @@ def wheel(folder: Path, version: int, first: str) -> str:
     """The application of these tests, with other first lines."""
     path = folder / f"real-{version}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
-        source = (APP_DIR / MODULE).read_text().replace("from __future__ import annotations\n", first, 1)
+        source = (ROOT / MODULE).read_text().replace("from __future__ import annotations\n", first, 1)
         archive.writestr(MODULE, source)
         archive.writestr(f"real-{version}.dist-info/METADATA", f"Name: real\nVersion: {version}\n")
     return str(path)

@@ -1,54 +1,34 @@
-"""A task that waits for a whole flow starts once, and after all of it, in real workers."""
-
-from __future__ import annotations
+"""Tasks that wait for other tasks or for whole flows, and their graphs, on real nodes that are killed."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.support.flows_suite import (
-    APP,
-    kill_during_flows,
-    make_tables,
-    wait_and_explain,
-    wait_behind_a_merge,
-)
-from tests.support.postgres import running_postgres
-from tests.support.real_cluster import RealCluster
-from tests.support.real_postgres import PostgresCluster, log_url
+from tests.support import flows_suite, graph_suite
+from tests.support.dependents_suite import kill_a_handler_that_submits, kill_between_dependents
+from tests.support.real_postgres import cluster_on
 
 pytestmark = pytest.mark.nightly
 
 
-def start(cluster: RealCluster) -> None:
-    make_tables(cluster.home)
-    cluster.up()
+@pytest.mark.parametrize(("kind", "group_size"), [("embedded", 200), ("postgresql", 60)])
+def test_dependents_and_submits_of_handlers_survive_kills(tmp_path: Path, kind: str, group_size: int) -> None:
+    with cluster_on(kind, tmp_path, nodes=1) as cluster:
+        cluster.up()
+        kill_between_dependents(cluster, group_size)
+        kill_a_handler_that_submits(cluster)
 
 
-def test_a_failure_deep_in_a_flow_holds_back_its_dependents_and_is_named(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app=APP) as cluster:
-        start(cluster)
-        wait_and_explain(cluster)
-        wait_behind_a_merge(cluster)
+@pytest.mark.parametrize(("kind", "kills"), [("embedded", 3), ("postgresql", 2), ("remote", 2)])
+def test_no_dependent_of_a_flow_starts_early_after_a_failure_or_a_kill(tmp_path: Path, kind: str, kills: int):
+    with cluster_on(kind, tmp_path, nodes=1, app=flows_suite.APP) as cluster:
+        flows_suite.start(cluster)
+        flows_suite.wait_and_explain(cluster)
+        flows_suite.wait_behind_a_merge(cluster, kills=kind != "remote")
+        flows_suite.kill_during_flows(cluster, 30 * kills, kills)
 
 
-def test_no_dependent_of_a_flow_starts_early_when_nodes_are_killed(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app=APP) as cluster:
-        start(cluster)
-        wait_behind_a_merge(cluster, kills=True)
-        kill_during_flows(cluster, 90, kills=3)
-
-
-def test_flows_on_a_remote_worker(tmp_path: Path) -> None:
-    with RealCluster(tmp_path, nodes=1, app=APP, is_remote=True) as cluster:
-        start(cluster)
-        wait_and_explain(cluster)
-        kill_during_flows(cluster, 40, kills=2)
-
-
-def test_flows_on_postgresql(tmp_path: Path) -> None:
-    with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1, app=APP) as cluster:
-        start(cluster)
-        wait_and_explain(cluster)
-        wait_behind_a_merge(cluster, kills=True)
-        kill_during_flows(cluster, 60, kills=2)
+@pytest.mark.parametrize(("kind", "nodes", "photos"), [("embedded", 1, 1200), ("postgresql", 3, 300)])
+def test_a_graph_shows_the_links_that_were_really_made(tmp_path: Path, kind: str, nodes: int, photos: int):
+    with cluster_on(kind, tmp_path, nodes=nodes, app=graph_suite.APP) as cluster:
+        graph_suite.check_graphs(cluster, photos)

@@ -11,9 +11,8 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings
 from tests.support.large_app import APP, PDF, send_in_all_ways
-from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
-from tests.support.real_postgres import PostgresCluster, log_url
+from tests.support.real_postgres import cluster_on
 
 pytestmark = pytest.mark.nightly
 
@@ -27,7 +26,7 @@ def test_large_encrypted_tasks_take_every_way_through_a_node_on_the_embedded_log
 
 
 def test_large_tasks_take_every_way_through_a_node_on_postgresql(tmp_path: Path) -> None:
-    with running_postgres() as port, PostgresCluster(tmp_path, log_url(port), nodes=1, app=APP) as cluster:
+    with cluster_on("postgresql", tmp_path, nodes=1, app=APP) as cluster:
         send_in_all_ways(cluster)
 
 

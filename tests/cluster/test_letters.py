@@ -10,14 +10,13 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import oncekeeper
+from tests.support.recorder import lines, write_module
 
 pytestmark = pytest.mark.nightly
 
 APP = """
-import os
-from pathlib import Path
-
 from oncekeeper import App, Letter, current_task
+from recorder import record
 
 app = App("told", retries=0, on_doubt="rerun")
 
@@ -29,18 +28,14 @@ def fail(number: int) -> None:
 
 @app.on_dead
 def tell(letter: Letter) -> None:
-    with open(os.environ["TOLD"], "a") as out:
-        out.write(f"{letter.id} {letter.arguments['number']} {current_task().id_text}\\n")
+    record("told.txt", letter.id, letter.arguments["number"], current_task().id_text)
 """
 TASKS = 40
 
 
 @pytest.mark.parametrize("step", ["", "before_settle:2", "after_settle:2"])
-def test_each_dead_letter_is_told(step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    told = tmp_path / "told.txt"
-    told.touch()
-    monkeypatch.setenv("TOLD", str(told))
-    (tmp_path / "told.py").write_text(APP)
+def test_each_dead_letter_is_told(step: str, tmp_path: Path) -> None:
+    write_module(tmp_path, "told", APP)
     cluster = create(tmp_path / "oncekeeper-data", nodes=1, app="told:app", app_dir=tmp_path)
     settings = cluster.config_path("n1")
     text = settings.read_text()
@@ -48,8 +43,8 @@ def test_each_dead_letter_is_told(step: str, tmp_path: Path, monkeypatch: pytest
     oncekeeper(tmp_path, "cluster", "up", "--detach", "--no-restart")
     settings.write_text(text)
     try:
-        lines = [f'{{"handler": "told.fail", "body": {{"number": {number}}}}}' for number in range(TASKS)]
-        (tmp_path / "tasks.jsonl").write_text("\n".join(lines))
+        tasks = [f'{{"handler": "told.fail", "body": {{"number": {number}}}}}' for number in range(TASKS)]
+        (tmp_path / "tasks.jsonl").write_text("\n".join(tasks))
         ids = oncekeeper(tmp_path, "submit", "--file", "tasks.jsonl")["ids"]
         if step:
             eventually("the node dies", lambda: not cluster.running())
@@ -57,7 +52,7 @@ def test_each_dead_letter_is_told(step: str, tmp_path: Path, monkeypatch: pytest
 
         def notices() -> set[str]:
             """A notice may run again after the crash, so each counts once."""
-            return set(told.read_text().splitlines())
+            return set(lines(tmp_path / "told.txt"))
 
         eventually("all dead letters are told", lambda: len({line.split()[0] for line in notices()}) >= TASKS)
         oncekeeper(tmp_path, "wait", "--idle", "--timeout", "60")

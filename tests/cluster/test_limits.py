@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,53 +12,47 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import PLACES, cluster_up
+from tests.support.places import PLACES, cluster_up, imported_app
+from tests.support.recorder import lines
 
 pytestmark = pytest.mark.nightly
 
 APP = """
 import time
-from pathlib import Path
 
 from oncekeeper import App
+from recorder import record, wait_for_file
 
-here = Path(__file__).parent
 app = App("limitedshop")
 partner = app.queue("partner", concurrency=2)
-
-
-def effect(kind: str, n: int) -> None:
-    with open(here / kind, "a") as file:
-        file.write(f"{n}\\n")
 
 
 @app.task(on_doubt="hold", queue=partner, concurrency=1)
 def order(n: int) -> None:
     time.sleep(0.02)
-    effect("partner", n)
+    record("partner", n)
 
 
 @app.task(on_doubt="hold", queue=partner)
 def quote(n: int) -> None:
     time.sleep(0.02)
-    effect("partner", n)
+    record("partner", n)
 
 
 @app.task(on_doubt="hold", concurrency=1)
 def in_turn(n: int) -> None:
-    while not (here / "go").exists():
-        time.sleep(0.01)
-    effect("in_turn", n)
+    wait_for_file("go")
+    record("in_turn", n)
 
 
 @app.task(on_doubt="hold", rate="1/d")
 def newsletter(n: int) -> None:
-    effect("newsletter", n)
+    record("newsletter", n)
 
 
 @app.task(on_doubt="hold")
 def code(n: int) -> None:
-    effect("code", n)
+    record("code", n)
 
 
 @app.task(on_doubt="rerun")
@@ -76,10 +68,8 @@ class Shop:
     def effects(self, kind: str, count: int) -> list[int]:
         """Waits for so many effects, and returns them in their order."""
         file = self.folder / kind
-        eventually(
-            f"{count} effects of {kind}", lambda: file.exists() and len(file.read_text().split()) >= count
-        )
-        return [int(each) for each in file.read_text().split()]
+        eventually(f"{count} effects of {kind}", lambda: len(lines(file)) >= count)
+        return [int(each) for each in lines(file)]
 
     def counts(self) -> Any:
         return oncekeeper(self.folder, "status")["tasks"]
@@ -87,17 +77,11 @@ class Shop:
 
 @contextlib.contextmanager
 def running(folder: Path, name: str, *options: str, workers: int = 0) -> Iterator[Shop]:
-    (folder / f"{name}.py").write_text(APP)
-    try:
-        with (
-            cluster_up(folder, f"{name}:app", *options, workers=workers),
-            pytest.MonkeyPatch.context() as patch,
-        ):
-            patch.syspath_prepend(folder)
-            patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
-            yield Shop(folder, importlib.import_module(name))
-    finally:
-        sys.modules.pop(name, None)
+    with (
+        imported_app(folder, name, APP) as tasks,
+        cluster_up(folder, f"{name}:app", *options, workers=workers),
+    ):
+        yield Shop(folder, tasks)
 
 
 @pytest.fixture(scope="module", params=PLACES)

@@ -13,6 +13,7 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.dedup.ids import TaskId
 from tests.support.real_cluster import RealCluster
+from tests.support.recorder import lines
 
 pytestmark = pytest.mark.nightly
 
@@ -27,8 +28,7 @@ def send(cluster: RealCluster, handler: str, name: str, **more: str) -> TaskId:
 
 
 def noted(cluster: RealCluster, what: str) -> Counter[str]:
-    path = cluster.home / what
-    return Counter(path.read_text().split() if path.exists() else ())
+    return Counter(lines(cluster.home / what))
 
 
 def reaches(cluster: RealCluster, task_id: TaskId, *states: str) -> str:

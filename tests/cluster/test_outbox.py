@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,7 +13,7 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.cluster.directory import open_cluster
 from oncekeeper.node.cluster.locks import signal_holder
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import both_places, cluster_up
+from tests.support.places import both_places, cluster_up, imported_app
 from tests.support.postgres import running_postgres
 
 APP = """
@@ -74,17 +72,14 @@ def ids(database: sa.Engine, table: str) -> list[int]:
 @both_places
 @pytest.mark.nightly  # tests/cluster/test_example_shop.py also submits in transactions, and kills nodes
 def test_each_order_that_was_committed_is_charged_once_and_gets_one_receipt(
-    database: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_remote: bool
+    database: sa.Engine, tmp_path: Path, is_remote: bool
 ) -> None:
-    (tmp_path / "outshop.py").write_text(APP)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("ONCEKEEPER_CLUSTER", str(tmp_path / "oncekeeper-data"))
-    import outshop  # type: ignore[import-not-found]
 
     committed = []
-    with ExitStack() as stack:
-        stack.callback(sys.modules.pop, "outshop")
-        stack.enter_context(cluster_up(tmp_path, "outshop:app", workers=2 * is_remote))
+    with (
+        imported_app(tmp_path, "outshop", APP) as outshop,
+        cluster_up(tmp_path, "outshop:app", workers=2 * is_remote),
+    ):
         cluster = open_cluster(tmp_path / "oncekeeper-data")
         for order_id in range(1, ORDERS + 1):
             try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -14,6 +13,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
+from tests.support.places import cluster_up, imported_app
 from tests.support.postgres import add_guest, pooled, running_server
 
 APP = """
@@ -107,15 +107,9 @@ def test_the_application_keeps_its_settings_tables_and_connections_and_does_not_
                 db.execute(f"CREATE TABLE {table} AS SELECT generate_series(1, 7) AS ours".encode())
         with connect(admin) as db:
             db.execute("CREATE PUBLICATION everything FOR ALL TABLES")
-        (tmp_path / "host.py").write_text(APP)
         monkeypatch.setenv("SHOP_DATABASE", url)
-        monkeypatch.setenv("ONCEKEEPER_CLUSTER", str(tmp_path / "oncekeeper-data"))
-        monkeypatch.syspath_prepend(tmp_path)
-        stack.callback(sys.modules.pop, "host", None)
-        places = "--log", url, "--history", url
-        oncekeeper(tmp_path, "cluster", "up", "--nodes", "1", "--app", "host:app", *places, "--detach")
-        try:
-            from host import charge  # type: ignore[import-not-found]
+        charge = stack.enter_context(imported_app(tmp_path, "host", APP)).charge
+        with cluster_up(tmp_path, "host:app", "--nodes", "1", "--log", url, "--history", url):
 
             def order(order_id: int, *statements: str) -> None:
                 with connect(url) as db:
@@ -156,7 +150,5 @@ def test_the_application_keeps_its_settings_tables_and_connections_and_does_not_
                 ours = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'oncekeeper%'"
                 assert len(column(admin, ours)) <= 3 + 2 + 1 + 1
             assert_untouched(url)
-        finally:
-            oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
         assert_untouched(url)
         assert column(url, "SELECT order_id FROM charges ORDER BY 1") == [*range(1, 21)]

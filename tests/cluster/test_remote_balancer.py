@@ -8,7 +8,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.balancer import balancer
-from tests.support.faulted_cluster import CHILDREN_FROM, faulted_cluster
+from tests.support.remote_cluster import CHILDREN_FROM, remote_cluster
 
 pytestmark = pytest.mark.nightly
 
@@ -19,12 +19,11 @@ WORKERS = ("a", "b", "c")
 @pytest.mark.parametrize("ends_tls", [False, True], ids=["passes_tls", "ends_tls"])
 def test_running_tasks_outlive_a_frozen_node_dead_ones_and_a_rolling_restart(tmp_path, ends_tls):
     with (
-        faulted_cluster(tmp_path) as cluster,
+        remote_cluster(tmp_path) as cluster,
         # So a worker comes to the frozen node several times in a row, as it may by chance.
         balancer(cluster.nodes.cluster, tmp_path / "lb", ends_tls=ends_tls, weights={"n1": 10}) as address,
     ):
         nodes, workers, running = cluster.nodes, cluster.workers, range(12)
-        cluster.start_nodes()
         for name in WORKERS:
             cluster.start_worker(name, "--threads", "8", env=address)
         workers.wait_connected()
@@ -55,12 +54,12 @@ def test_running_tasks_outlive_a_frozen_node_dead_ones_and_a_rolling_restart(tmp
             nodes.kill(killed := choose())
             all_have_left(killed)
             tasks_still_run()
-            cluster.start_nodes(killed)
+            cluster.nodes.up(killed)
 
         for at, node in enumerate(nodes.names):
             assert nodes.stop(node) == {node: 0}
             cluster.open(running[at : at + 1])
-            cluster.start_nodes(node)
+            cluster.nodes.up(node)
         tasks_still_run()
 
         cluster.open(running)

@@ -2,67 +2,67 @@
 doubt afterwards."""
 
 import os
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
-from tests.support.faulted_cluster import faulted_cluster
 from tests.support.programs import children
+from tests.support.remote_cluster import remote_cluster
 
-nightly = pytest.mark.nightly
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    with faulted_cluster(tmp_path_factory.mktemp("endings"), nodes=1, worker_lease_ms=8_000) as made:
-        made.start_nodes()
+    with remote_cluster(tmp_path_factory.mktemp("endings"), nodes=1, worker_lease_ms=8_000) as made:
         yield made
 
 
 @pytest.fixture
 def cluster(shared):
     yield shared
-    try:
-        assert set(shared.workers.stop(*shared.workers.processes)) <= {0}
-    finally:
-        shared.workers.kill(*shared.workers.processes)
+    shared.stop_workers()
 
 
-@pytest.mark.nightly
 def test_if_a_handlers_process_dies_only_the_task_that_had_started_is_in_doubt(cluster):
     numbers = range(100, 140)
     cluster.start_worker("crasher", "--cpu-workers", "1")
     cluster.submit("crashing", range(20))  # so that the handler counts as short, and its tasks go in batches
     cluster.all_once(range(20))
     bodies = [{"number": number, "crashes": number == 110} for number in numbers]
-    cluster.nodes.client.submit_many("faulted.crashing", bodies)
+    cluster.nodes.client.submit_many("remote.crashing", bodies)
     cluster.all_once(numbers)
     assert cluster.noted("check", numbers) == [110]
     assert cluster.noted("start", numbers) == sorted([*numbers, 110])
 
 
-@pytest.mark.nightly
-def test_a_second_sigterm_changes_nothing_and_a_second_sigint_kills_the_tasks(cluster):
-    cluster.start_worker("impatient")
-    cluster.start_gated([200, 201])
-    cluster.workers.signal("impatient", signal.SIGTERM)
-    cluster.wait_logged("impatient", "stopping")
-    os.killpg(cluster.workers.processes["impatient"].pid, signal.SIGTERM)
-    cluster.open([200])
-    cluster.handles[200].result(timeout=60)
-    cluster.workers.signal("impatient", signal.SIGINT)
-    assert cluster.workers.ended("impatient") == 0
-
-    cluster.open([201])
+@pytest.mark.parametrize(("ends", "first"), [(200, signal.SIGTERM), (210, signal.SIGINT)])
+def test_while_a_worker_stops_sigterm_changes_nothing_and_sigint_kills_the_tasks(cluster, ends, first):
+    cluster.start_worker(name := f"impatient-{ends}")
+    cluster.start_gated(numbers := [ends, killed := ends + 1])
+    cluster.workers.signal(name, first)
+    cluster.wait_logged(name, "another Ctrl-C kills them" if first == signal.SIGINT else "stopping")
+    os.killpg(cluster.workers.processes[name].pid, signal.SIGTERM)
+    cluster.open([ends])
+    cluster.handles[ends].result(timeout=60)
+    cluster.workers.signal(name, signal.SIGINT)
+    assert cluster.workers.ended(name) == 0
+    blames_itself(cluster.workers.log_text(name), "was interrupted while it stopped")
+    cluster.open([killed])
     cluster.start_worker("after-impatient")
-    cluster.all_once([200, 201])
-    assert cluster.effects([200, 201]) == {200: ["impatient"], 201: ["after-impatient"]}
-    assert cluster.noted("check", [200, 201]) == [201]
+    cluster.all_once(numbers)
+    assert cluster.effects(numbers) == {ends: [name], killed: ["after-impatient"]}
+    assert cluster.noted("check", numbers) == [killed]
 
 
-@nightly
+def blames_itself(log, why):
+    assert re.search(rf"worker process \d+ ended .*: the remote worker {why}; tasks in doubt: 1", log)
+    assert "this worker has stopped" in log
+
+
 def test_when_the_drain_runs_out_the_tasks_and_their_programs_end_before_the_check(cluster):
     cluster.start_worker("hasty", "--drain", "0.5")
     cluster.start_gated([300], "with_program")
@@ -70,13 +70,13 @@ def test_when_the_drain_runs_out_the_tasks_and_their_programs_end_before_the_che
     cluster.start_worker("after-hasty")
     cluster.workers.wait_connected()
     assert cluster.workers.stop("hasty") == [0]
+    blames_itself(cluster.workers.log_text("hasty"), "stopped")
     cluster.wait_for("start", [300], times=2)
     cluster.open([300])
     cluster.all_once([300])
     assert cluster.noted("check", [300]) == [300]
 
 
-@nightly
 @pytest.mark.parametrize(("number", "fault"), [(400, signal.SIGKILL), (401, signal.SIGSTOP)])
 def test_the_programs_of_a_lost_workers_handler_end_before_the_check(cluster, number, fault):
     cluster.start_worker(lost := f"lost-{number}")
@@ -91,7 +91,6 @@ def test_the_programs_of_a_lost_workers_handler_end_before_the_check(cluster, nu
     cluster.workers.kill(lost)
 
 
-@nightly
 def test_a_worker_that_was_away_for_longer_than_its_lease_testifies(cluster):
     cluster.start_worker("away")
     cluster.start_gated([500, 501], "unchecked")
@@ -108,7 +107,6 @@ def test_a_worker_that_was_away_for_longer_than_its_lease_testifies(cluster):
     assert cluster.noted("start", [500, 501]) == [500, 501]
 
 
-@nightly
 def test_a_worker_whose_key_is_taken_away_ends_and_its_task_is_checked_afterwards(cluster):
     client = cluster.nodes.client
     token = client.request("PUT", "/v1/access/fleet", json={"role": "worker"})["key"]
@@ -123,18 +121,16 @@ def test_a_worker_whose_key_is_taken_away_ends_and_its_task_is_checked_afterward
     assert cluster.effects([600]) == {600: ["after-revoked"]}
 
 
-@nightly
 def test_a_worker_ends_at_sigterm_while_its_application_loads_and_by_itself_if_that_fails(cluster):
-    cluster.start_worker("loading", env={"FAULTED_LOADS_FOR_EVER": "1"})
-    cluster.start_worker("broken", app="tests.support.faulted_ap:app")
+    cluster.start_worker("loading", env={"REMOTE_LOADS_FOR_EVER": "1"})
+    cluster.start_worker("broken", app="tests.support.remote_ap:app")
     eventually("it loads", (cluster.home / "loading").exists)
     assert cluster.workers.stop("loading") == [0]
     assert cluster.workers.ended("broken") == 1
-    assert "No module named 'tests.support.faulted_ap'" in cluster.workers.log_text("broken")
+    assert "No module named 'tests.support.remote_ap'" in cluster.workers.log_text("broken")
     assert "Traceback" not in cluster.workers.log_text("loading")
 
 
-@nightly
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a PID namespace")
 def test_as_process_1_a_worker_drains_and_leaves_no_zombies(cluster):
     # The command looks for its parent, which it cannot see from in there.
@@ -158,32 +154,29 @@ def test_as_process_1_a_worker_drains_and_leaves_no_zombies(cluster):
     cluster.all_once([700])
 
 
-@nightly
 def test_when_all_nodes_are_down_for_longer_than_the_lease_only_unfinished_tasks_are_in_doubt(cluster):
     cluster.start_worker("lonely")
     cluster.start_gated([800, 801])
     cluster.nodes.kill("n1")
     cluster.open([800])
     cluster.wait_logged("lonely", "no node has renewed the lease")
-    cluster.start_nodes()
+    cluster.nodes.up()
     cluster.wait_for("start", [801], times=2)
     cluster.open([801])
     cluster.all_once([800, 801])
     assert cluster.noted("check", [800, 801]) == [801]
 
 
-@nightly
 def test_a_worker_waits_for_nodes_that_start_much_later(cluster):
     cluster.nodes.kill("n1")
     cluster.start_worker("early")
     cluster.wait_logged("early", "no connection to the cluster")
     assert children(cluster.workers.processes["early"].pid) == [], "they would give up after a minute"
-    cluster.start_nodes()
+    cluster.nodes.up()
     cluster.submit("short", [850])
     cluster.all_once([850])
 
 
-@nightly
 def test_workers_end_at_sigterm_while_no_node_is_reachable(cluster):
     cluster.start_worker("stranded")
     cluster.start_gated([900])
@@ -193,7 +186,7 @@ def test_workers_end_at_sigterm_while_no_node_is_reachable(cluster):
     cluster.open([900])
     assert cluster.workers.stop("stranded", "too-late") == [0, 0]
     assert "no node could be told" in cluster.workers.log_text("stranded")
-    cluster.start_nodes()
+    cluster.nodes.up()
     cluster.start_worker("after-stranded")
     cluster.wait_for("check", [900])
     cluster.all_once([900])

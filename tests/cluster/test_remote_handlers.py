@@ -16,31 +16,26 @@ from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from tests.support.cli_shop import oncekeeper
 from tests.support.foreign_code import c_library
-from tests.support.places import remote_workers
+from tests.support.places import cluster_up, remote_workers
+from tests.support.recorder import write_module
 
 pytestmark = pytest.mark.nightly
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 LIMITED = """
 import asyncio, os, time
-from pathlib import Path
 
 from oncekeeper import App, current_worker
+from recorder import record, wait_for_file
 
-here = Path(__file__).parent
 app = App("limited", threads=2, processes=3, on_doubt="hold", ttr="5m")
 
 
 def run(kind: str) -> None:
-    def note(what: str) -> None:
-        with open(here / kind, "a") as file:
-            file.write(f"{what}{os.environ['WORKER']}\\n")
-
-    note("+")
-    while not (here / f"{kind} go").exists():
-        time.sleep(0.01)
+    record(kind, "+" + os.environ["WORKER"])
+    wait_for_file(f"{kind} go")
     time.sleep(0.05)
-    note("-")
+    record(kind, "-" + os.environ["WORKER"])
 
 
 @app.task(length="long")
@@ -71,12 +66,8 @@ def fetched(number: int) -> int: ...
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[Client]:
     """Of a node that has no application, and has never had a worker."""
-    oncekeeper(tmp_path, "cluster", "up", "--coordinate-only", "--nodes", "1", "--detach")
-    try:
-        with Client(tmp_path / "oncekeeper-data") as found:
-            yield found
-    finally:
-        oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
+    with cluster_up(tmp_path, "", "--nodes", "1"), Client(tmp_path / "oncekeeper-data") as found:
+        yield found
 
 
 def letters(folder: Path) -> list[str]:
@@ -116,34 +107,27 @@ def peaks(lines: list[str]) -> Counter[str]:
 
 
 def test_threads_and_processes_count_for_each_worker_and_concurrency_for_all(tmp_path: Path) -> None:
-    (tmp_path / "limited.py").write_text(LIMITED)
-    oncekeeper(tmp_path, "cluster", "up", "--coordinate-only", "--detach")
-    try:
-        with (
-            remote_workers(tmp_path, "limited:app", 0) as workers,
-            Client(tmp_path / "oncekeeper-data") as client,
-        ):
-            for name in "ab":
-                workers.start(name, env={"WORKER": name})
-            workers.wait_connected()
-            found = {}
-            for kind, at_once in (("threaded", 4), ("isolated", 6), ("shared", 3)):
-                (notes := tmp_path / kind).touch()
-                handles = client.submit_many(f"limited.{kind}", [{}] * 24)
-                eventually("all slots are taken", lambda: notes.read_text().count("+") >= at_once)  # noqa: B023
-                (tmp_path / f"{kind} go").touch()
-                assert [handle.result(WAIT_S) for handle in handles] == [None] * 24
-                assert notes.read_text().count("-") == 24
-                found[kind] = peaks(notes.read_text().split())
-            assert client.submit("limited.where", {}).result(WAIT_S) == [socket.gethostname(), True]
-    finally:
-        oncekeeper(tmp_path, "cluster", "down", "--timeout", "5")
+    write_module(tmp_path, "limited", LIMITED)
+    with cluster_up(tmp_path, "") as workers, Client(tmp_path / "oncekeeper-data") as client:
+        for name in "ab":
+            workers.start(name, app="limited:app", env={"WORKER": name})
+        workers.wait_connected()
+        found = {}
+        for kind, at_once in (("threaded", 4), ("isolated", 6), ("shared", 3)):
+            (notes := tmp_path / kind).touch()
+            handles = client.submit_many(f"limited.{kind}", [{}] * 24)
+            eventually("all slots are taken", lambda: notes.read_text().count("+") >= at_once)  # noqa: B023
+            (tmp_path / f"{kind} go").touch()
+            assert [handle.result(WAIT_S) for handle in handles] == [None] * 24
+            assert notes.read_text().count("-") == 24
+            found[kind] = peaks(notes.read_text().split())
+        assert client.submit("limited.where", {}).result(WAIT_S) == [socket.gethostname(), True]
     assert found.pop("shared")["all"] == 3
     assert found == {"threaded": {"a": 2, "b": 2, "all": 4}, "isolated": {"a": 3, "b": 3, "all": 6}}
 
 
 def test_programs_pull_the_tasks_that_a_worker_has_once_declared(client: Client, tmp_path: Path) -> None:
-    (tmp_path / "limited.py").write_text(LIMITED)
+    write_module(tmp_path, "limited", LIMITED)
     with remote_workers(tmp_path, "limited:app", 1) as workers:
         assert workers.stop("w1") == [0]
     oncekeeper(tmp_path, "cluster", "down")

@@ -10,14 +10,15 @@ from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
 from oncekeeper.node.cluster.directory import create
 from tests.support.bad_proxy import bad_proxy
-from tests.support.worker_pool import lines
+from tests.support.recorder import lines, write_module
 
 pytestmark = pytest.mark.nightly
 
 APP = """
-import os, time
+import os
 from pathlib import Path
 from oncekeeper import App, current_worker
+from recorder import record, wait_for_file
 
 HOME = Path(__file__).parent
 if current_worker() and current_worker().kind == os.environ.get("BROKEN"):
@@ -26,8 +27,7 @@ app = App("far", ttr="5m")
 
 @app.task
 def echo(name: str, text: str = "") -> str:
-    with open(HOME / "effects", "a") as file:
-        file.write(name + "\\n")
+    record("effects", name)
     return text
 
 @app.task(kind="cpu")
@@ -45,15 +45,14 @@ def talk(name: str) -> None:
     for _ in range(200):
         print("x" * 1000)
     (HOME / "talked").touch()
-    while not (HOME / "go").exists():
-        time.sleep(0.02)
+    wait_for_file("go")
     echo(name)
 """
 
 
 @pytest.fixture
 def nodes(tmp_path):
-    (tmp_path / "far.py").write_text(APP)
+    write_module(tmp_path, "far", APP)
     shared = {"coordinate_only": True}
     cluster = create(
         tmp_path / "data", nodes=1, app="", app_dir=tmp_path, log_settings=shared, tls=False, http_tls=False

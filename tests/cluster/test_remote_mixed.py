@@ -11,9 +11,9 @@ from oncekeeper.connection.discovery import http_token
 from oncekeeper.node.cluster.directory import read_secret
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from tests.support import mixed_suite
-from tests.support.faulted_cluster import APP, faulted_cluster
 from tests.support.programs import run_program
 from tests.support.releases import LAST, SECOND, TODAY, Installation, build_wheel
+from tests.support.remote_cluster import remote_cluster
 
 pytestmark = pytest.mark.nightly
 
@@ -27,8 +27,9 @@ def test_workers_serve_the_queue_that_the_nodes_leave_out(tmp_path):
 
 
 def test_a_worker_says_that_the_ledger_is_held_at_an_older_version(tmp_path):
-    with faulted_cluster(tmp_path, APP, nodes=1, ledger_version_max=LEASES_SINCE - 1) as cluster:
-        cluster.start_nodes()
+    with remote_cluster(
+        tmp_path, coordinate_only=False, nodes=1, ledger_version_max=LEASES_SINCE - 1
+    ) as cluster:
         cluster.start_worker("early")
         assert cluster.workers.ended("early") == 1
         assert "`oncekeeper cluster upgrade --finish`" in cluster.workers.log_text("early").splitlines()[-1]

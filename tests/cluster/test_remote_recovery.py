@@ -7,7 +7,7 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
-from tests.support.faulted_cluster import faulted_cluster
+from tests.support.remote_cluster import remote_cluster
 
 pytestmark = pytest.mark.nightly
 
@@ -17,9 +17,8 @@ FORGETS_S = 6
 
 @pytest.mark.parametrize("command", [("backup", "restore"), ("cluster", "recover", "--from")], ids=" ".join)
 def test_nothing_runs_twice_or_is_checked_while_a_worker_of_the_lost_cluster_may_run_it(tmp_path, command):
-    with faulted_cluster(tmp_path, nodes=1) as cluster:
+    with remote_cluster(tmp_path, nodes=1) as cluster:
         nodes, workers, data = cluster.nodes, cluster.workers, ("--dir", "data")
-        cluster.start_nodes()
         cluster.start_worker("deaf", "--threads", "1")
         cluster.start_gated([running := 1])
         cluster.start_worker("forgetful")
@@ -38,7 +37,7 @@ def test_nothing_runs_twice_or_is_checked_while_a_worker_of_the_lost_cluster_may
         try:
             oncekeeper(tmp_path, *command, "backup", *data)
             if not nodes.cluster.running():
-                cluster.start_nodes()
+                cluster.nodes.up()
             cluster.wait_for("start", [running], times=2)
             workers.signal("deaf", signal.SIGCONT)
             eventually("it has a new lease", lambda: len(workers.gateways("deaf")) > 1)

@@ -12,7 +12,8 @@ from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses, worker_environment
 from oncekeeper.connection.api_client import ApiClient, NoReply
 from oncekeeper.connection.discovery import role_token, tls_context
-from tests.support.real_cluster import APP_DIR, RealCluster
+from tests.support.real_cluster import RealCluster
+from tests.support.recorder import lines
 
 APP = "tests.support.remote_orders:app"
 
@@ -20,18 +21,13 @@ APP = "tests.support.remote_orders:app"
 @contextmanager
 def coordinating(folder: Path, nodes: int) -> Iterator[tuple[RealCluster, WorkerProcesses]]:
     """The workers have a token for the queue "orders"."""
-    with RealCluster(folder, nodes=nodes, app="", log_settings={"coordinate_only": True}) as cluster:
-        variables = {
-            "ONCE_TEST_HOME": str(cluster.home),
-            **worker_environment(cluster.cluster, (), ["orders"]),
-        }
-        with WorkerProcesses(cluster.cluster, APP, APP_DIR, folder / "workers", variables) as workers:
-            yield cluster, workers
+    with RealCluster(folder, nodes=nodes, app=APP, coordinate_only=True) as cluster:
+        cluster.workers.environment |= worker_environment(cluster.cluster, (), ["orders"])
+        yield cluster, cluster.workers
 
 
 def effects(cluster: RealCluster, name: str) -> list[str]:
-    file = cluster.home / "effects"
-    return sorted(line for line in (file.read_text() if file.exists() else "").splitlines() if name in line)
+    return sorted(line for line in lines(cluster.home / "effects") if name in line)
 
 
 def once(name: str, attempt: int = 1) -> list[str]:

@@ -8,17 +8,16 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.node.coordinator.other_apps import KNOWN_LOOK_MS
-from tests.support.faulted_cluster import faulted_cluster
+from tests.support.remote_cluster import remote_cluster
 
 pytestmark = pytest.mark.nightly
 
-OLD, NEW = {"FAULTED_VERSION": "old"}, {"FAULTED_VERSION": "new"}
+OLD, NEW = {"REMOTE_VERSION": "old"}, {"REMOTE_VERSION": "new"}
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with faulted_cluster(tmp_path, worker_lease_ms=60_000) as made:
-        made.start_nodes()
+    with remote_cluster(tmp_path, worker_lease_ms=60_000) as made:
         yield made
         assert made.nodes.status()["tasks"]["dead"] == 0
 
@@ -81,7 +80,7 @@ def test_new_arguments_wait_for_the_only_new_worker_while_it_has_no_connection(c
     start(cluster, "new", NEW, nodes=["n3"])
     cluster.workers.signal("new", signal.SIGSTOP)
     assert cluster.nodes.stop("n3") == {"n3": 0}
-    cluster.start_nodes("n3")
+    cluster.nodes.up("n3")
     cluster.submit("changed", range(1, 25), amount="0.05")
     wait_passed(cluster, 3000)
     cluster.workers.signal("new", signal.SIGCONT)
@@ -96,9 +95,9 @@ def test_without_workers_schedules_fire_and_tasks_wait_also_after_a_restart_of_a
     assert cluster.workers.stop("before") == [0]
     cluster.submit("added", range(1, 25))
     assert set(cluster.nodes.stop(*cluster.nodes.names).values()) == {0}
-    cluster.start_nodes()
+    cluster.nodes.up()
     cluster.submit("short", range(25, 49))
-    assert schedules(cluster) == ["faulted.tick"]
+    assert schedules(cluster) == ["remote.tick"]
     ticks, before = len(cluster.noted("tick", [0])), max(48, waiting())
     eventually("the schedule fires", lambda: waiting() >= before + 3, 60)
 

@@ -13,7 +13,7 @@ from oncekeeper import Client
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import worker_environment
 from oncekeeper.errors import ClusterUnreachable, InvalidTask
-from tests.support.cli_shop import ask_nodes, oncekeeper
+from tests.support.cli_shop import ask_nodes
 from tests.support.remote_cluster import remote_cluster
 
 NEXT = "tests.support.remote_app_next:app"
@@ -30,12 +30,8 @@ def shared(tmp_path_factory):
 @pytest.fixture
 def cluster(shared):
     yield shared
-    assert set(shared.workers.stop(*shared.workers.processes)) <= {0}
+    shared.stop_workers()
     eventually("they have left the list", lambda: not listed(shared))
-
-
-def cli(cluster, *arguments, expect=0):
-    return oncekeeper(cluster.home, *arguments, "--cluster", str(cluster.nodes.cluster.dir), expect=expect)
 
 
 def refusal(cluster, *arguments):
@@ -81,27 +77,17 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
         assert "No remote worker has ever connected" in said(cluster, task)
         wait_need(cluster, NO_WORKER, "No remote worker has ever connected")
 
-        cluster.workers.start("old", "--threads", "2")
+        cluster.start_worker("old", "--threads", "2")
         wait_need(cluster, NO_WORKER, "No remote worker has declared the handler 'remote.fresh'")
-        assert "Did you mean remote.quick?" in refusal(cluster, "submit", "remote.quikc")
-        with pytest.raises(InvalidTask, match=r"Did you mean remote\.quick"):
-            client.submit("remote.quikc", {})
-        schedule = (
-            "schedule",
-            "put",
-            "daily",
-            "--handler",
-            "remote.fresh",
-            "--every",
-            "24h",
-            "--queue",
-            "fresh",
-        )
+        assert "Did you mean remote.short?" in refusal(cluster, "submit", "remote.shrot")
+        with pytest.raises(InvalidTask, match=r"Did you mean remote\.short"):
+            client.submit("remote.shrot", {})
+        schedule = "schedule", "put", "daily", "--handler=remote.fresh", "--every=24h", "--queue=fresh"
         assert "is not registered" in refusal(cluster, *schedule)
-        cli(cluster, *schedule, "--new")
-        cli(cluster, "schedule", "delete", "daily")
+        cluster.nodes.cli(*schedule, "--new")
+        cluster.nodes.cli("schedule", "delete", "daily")
 
-        cluster.workers.start("new", "--threads", "3", "--queues", "fresh", app=NEXT)
+        cluster.start_worker("new", "--threads", "3", "--queues", "fresh", app=NEXT)
         assert task.result(timeout=60) == 2
     eventually("nothing is stuck", lambda: NO_WORKER not in needs(cluster))
     eventually("both have slots", lambda: [row["slots"] > 0 for row in listed(cluster)] == [True, True])
@@ -112,7 +98,7 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
     ]
     assert [row["slots"] - row["async_slots"] for row in (new, old)] == [3, 2]
     assert old["code"] != new["code"]
-    versions = cli(cluster, "status")["remote_workers"]["versions"]
+    versions = cluster.nodes.cli("status")["remote_workers"]["versions"]
     assert [(each["code"], each["workers"]) for each in versions] == [(new["code"], 1), (old["code"], 1)]
     snapshots = [get(cluster, "/v1/snapshot", node) for node in cluster.nodes.names]
     series = [each for one in snapshots for each in one.get("metrics", one)["remote_workers"]]
@@ -124,7 +110,7 @@ def test_tasks_wait_in_plain_sight_until_a_worker_has_their_handler_and_a_typo_i
 
 @pytest.mark.nightly
 def test_every_node_shows_a_running_task_with_its_worker_and_can_stop_it(cluster):
-    cluster.workers.start("only", "--threads", "1", app=NEXT, nodes=["n1"])
+    cluster.start_worker("only", "--threads", "1", app=NEXT, nodes=["n1"])
     client = cluster.nodes.client
     first = client.submit("remote.talks", {"number": 1}, queue="fresh")
     eventually("its progress", lambda: "Its progress is 1 of 2" in said(cluster, first))
@@ -135,14 +121,14 @@ def test_every_node_shows_a_running_task_with_its_worker_and_can_stop_it(cluster
         assert f"is running on worker {worker['name']}. Its progress" in " ".join(task["summary"])
         (logs,) = get(cluster, f"/v1/tasks/{first.id}/logs", node)["attempts"]
         assert (logs["node"], [line["text"] for line in logs["lines"]]) == (worker["name"], ["at gate 1"])
-    assert (worker["running"], cli(cluster, "status")["tasks"]["running"]) == (1, 1)
+    assert (worker["running"], cluster.nodes.cli("status")["tasks"]["running"]) == (1, 1)
 
     cluster.workers.signal("only", signal.SIGTERM)
     eventually("it drains", lambda: listed(cluster)[0]["state"] == "draining")
     behind = client.submit("remote.fresh", {"number": 1}, queue="fresh")
     eventually("it is said", lambda: "All remote workers for it are stopping" in said(cluster, behind))
-    cli(cluster, "task", "cancel", behind.id)
-    cli(cluster, "task", "cancel", first.id, "--running")
+    cluster.nodes.cli("task", "cancel", behind.id)
+    cluster.nodes.cli("task", "cancel", first.id, "--running")
     assert cluster.workers.ended("only") == 0
     eventually("cancelled", lambda: get(cluster, f"/v1/tasks/{first.id}")["state"] == "cancelled")
     story = " ".join(get(cluster, f"/v1/tasks/{first.id}/why")["story"])
@@ -152,7 +138,7 @@ def test_every_node_shows_a_running_task_with_its_worker_and_can_stop_it(cluster
 
 @pytest.mark.nightly
 def test_a_task_that_hangs_is_reported_once_and_those_behind_it_are_not(cluster):
-    cluster.workers.start("only", "--threads", "1", app=NEXT)
+    cluster.start_worker("only", "--threads", "1", app=NEXT)
     client = cluster.nodes.client
     cluster.open([10])
     client.submit("remote.talks", {"number": 10}, queue="fresh").result(timeout=60)
@@ -162,7 +148,8 @@ def test_a_task_that_hangs_is_reported_once_and_those_behind_it_are_not(cluster)
 
     def stuck():
         return [
-            (each["cause"], each["tasks"], each["for_ms"] > 3000) for each in cli(cluster, "status")["stuck"]
+            (each["cause"], each["tasks"], each["for_ms"] > 3000)
+            for each in cluster.nodes.cli("status")["stuck"]
         ]
 
     eventually("only it is stuck", lambda: stuck() == [("lengthy", 1, True)])
@@ -175,7 +162,7 @@ def test_a_task_that_hangs_is_reported_once_and_those_behind_it_are_not(cluster)
 
 @pytest.mark.nightly
 def test_a_task_that_blocks_the_others_of_its_process_is_named_with_its_worker(cluster):
-    cluster.workers.start("only", app=NEXT)
+    cluster.start_worker("only", app=NEXT)
     submit = cluster.nodes.client.submit
     tasks = [submit("remote.blocks", {"number": n}, queue="fresh", key=f"blocks {n}") for n in (31, 33)]
     eventually("both run", lambda: all("progress" in said(cluster, each) for each in tasks))
@@ -192,7 +179,7 @@ def test_a_task_that_blocks_the_others_of_its_process_is_named_with_its_worker(c
 @pytest.mark.nightly
 def test_a_task_stays_visible_while_its_node_and_then_its_worker_are_lost(cluster):
     nodes = cluster.nodes
-    cluster.workers.start("lost")
+    cluster.start_worker("lost")
     (task,) = cluster.start_gated([20])
     eventually("its progress", lambda: "progress" in said(cluster, task))
     before = get(cluster, f"/v1/tasks/{task.id}")["running"]
@@ -216,12 +203,12 @@ def test_a_task_stays_visible_while_its_node_and_then_its_worker_are_lost(cluste
     wait_need(
         cluster, "Tasks are in doubt, and no remote worker can ask their check", "No remote worker is conn"
     )
-    (suspect,) = cli(cluster, "suspect", "list")["suspects"]
+    (suspect,) = cluster.nodes.cli("suspect", "list")["suspects"]
     assert suspect["doubt"].startswith(f"worker {before['node']} was lost")
     assert (suspect["lacks_worker"], listed(cluster)) == ("No remote worker is connected", [])
     assert "nobody can ask its check" in said(cluster, task)
 
     cluster.open([20])
-    cluster.workers.start("heir")
+    cluster.start_worker("heir")
     assert task.result(timeout=60) == 40
-    assert cluster.noted("effects", [20]) == [20]
+    assert cluster.effects([20]) == {20: ["heir"]}

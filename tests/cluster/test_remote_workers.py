@@ -1,12 +1,12 @@
 """Remote workers on real nodes that have no application: they come, go, and outlive nodes."""
 
-import re
 import signal
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.harness.worker_processes import worker_environment
+from oncekeeper.node.session.assignment import owners
 from tests.support.remote_cluster import remote_cluster
 
 
@@ -19,7 +19,7 @@ def shared(tmp_path_factory):
 @pytest.fixture
 def cluster(shared):
     yield shared
-    assert set(shared.workers.stop(*shared.workers.processes)) <= {0}
+    shared.stop_workers()
 
 
 def stories(cluster, handles):
@@ -30,121 +30,87 @@ def stories(cluster, handles):
 
 def test_one_worker_runs_the_tasks_of_all_nodes_and_only_of_its_queues(cluster):
     numbers = range(100, 160)
-    cluster.workers.start("default", "--queues", "default", "--threads", "1", nodes=["n1"])
+    cluster.start_worker("default", "--queues", "default", "--threads", "1", nodes=["n1"])
     cluster.workers.wait_connected()
-    mail = cluster.submit("mail", 99)
-    handles = cluster.nodes.client.submit_many("remote.quick", [{"number": number} for number in numbers])
-    handles = [
-        *handles,
-        *(cluster.nodes.client.submit("remote.quick", {"number": n}, key=str(n)) for n in range(12)),
-    ]
+    (mail,) = cluster.submit("mail", [99], queue="mail")
+    handles = cluster.nodes.client.submit_many("remote.short", [{"number": number} for number in numbers])
+    handles = [*handles, *cluster.submit("short", range(12))]
     assert [handle.result(timeout=60) for handle in handles] == [2 * n for n in (*numbers, *range(12))]
-    assert cluster.noted("effects", range(200)) == [*range(12), *numbers]
+    assert cluster.noted("end", range(200)) == [*range(12), *numbers]
 
-    cluster.workers.start("mail", "--queues", "mail")
+    cluster.start_worker("mail", "--queues", "mail")
     mail.result(timeout=60)
-    assert cluster.noted("effects", [99]) == [99]
+    assert cluster.noted("end", [99]) == [99]
 
 
 def test_running_tasks_outlive_the_nodes_that_gave_them_out_and_are_never_in_doubt(cluster):
     numbers, nodes, workers = range(200, 212), cluster.nodes, cluster.workers
-    workers.start("survivor")
-    handles = [nodes.client.submit("remote.gated", {"number": n}, key=f"g{n}") for n in numbers]
-    eventually("all have started", lambda: cluster.noted("starts", numbers) == list(numbers))
+    cluster.start_worker("survivor")
+    handles = cluster.start_gated(numbers)
 
     killed = workers.gateways("survivor")[-1]
     nodes.kill(killed)
     cluster.open(numbers[:6])  # some end while nobody follows them
     eventually("another gateway", lambda: workers.gateways("survivor")[-1] != killed)
-    nodes.start_node(killed)
-    nodes.wait_up()
+    nodes.up(killed)
     stopped = workers.gateways("survivor")[-1]
     assert nodes.stop(stopped) == {stopped: 0}
-    nodes.start_node(stopped)
-    nodes.wait_up()
+    nodes.up(stopped)
     cluster.open(numbers)
 
     assert [handle.result(timeout=60) for handle in handles] == [2 * number for number in numbers]
-    assert [cluster.noted(name, numbers) for name in ("starts", "effects", "checks")] == [
-        [*numbers],
-        [*numbers],
-        [],
-    ]
+    cluster.all_once(numbers)
+    assert (cluster.noted("start", numbers), cluster.noted("check", numbers)) == ([*numbers], [])
     assert stories(cluster, handles) == [(["done"], False)] * 12
 
 
 @pytest.mark.nightly
 def test_sigterm_lets_running_tasks_finish_and_leaves_the_others_to_the_next_worker(cluster):
-    cluster.workers.start("old", "--threads", "2")
+    cluster.start_worker("old", "--threads", "2")
     running = cluster.start_gated([300, 301])
     cluster.workers.signal("old", signal.SIGTERM)
     eventually("it stops", lambda: "stopping" in cluster.workers.log_text("old"))
-    waiting = cluster.submit("gated", 302)
+    (waiting,) = cluster.submit("gated", [302])
     cluster.open([300, 301, 302])
     assert cluster.workers.ended("old") == 0
-    assert cluster.noted("effects", range(300, 303)) == [300, 301]
+    assert cluster.noted("end", range(300, 303)) == [300, 301]
 
-    cluster.workers.start("new")
+    cluster.start_worker("new")
     assert waiting.result(timeout=60) == 604
-    assert (
-        cluster.noted("starts", range(300, 303))
-        == cluster.noted("effects", range(300, 303))
-        == [300, 301, 302]
-    )
+    cluster.all_once(range(300, 303))
+    assert cluster.noted("start", range(300, 303)) == [300, 301, 302]
     assert stories(cluster, [*running, waiting]) == [(["done"], False)] * 3
-
-
-@pytest.mark.nightly
-def test_tasks_that_a_stopping_worker_kills_blame_no_node_and_take_effect_once(cluster):
-    workers, numbers = cluster.workers, [350, 351]
-    workers.start("hurried", "--threads", "1", "--drain", "0.1s")
-    handles = cluster.start_gated([350])
-    workers.start("interrupted", "--threads", "1")
-    handles += cluster.start_gated([351])
-    workers.signal("interrupted", signal.SIGINT)
-    eventually("it stops", lambda: "another Ctrl-C kills them" in workers.log_text("interrupted"))
-    workers.signal("interrupted", signal.SIGINT)
-    assert workers.ended("interrupted") == 0
-    assert workers.stop("hurried") == [0]
-    for name, why in (("hurried", "stopped"), ("interrupted", "was interrupted while it stopped")):
-        text = workers.log_text(name)
-        assert re.search(rf"worker process \d+ ended .*: the remote worker {why}; tasks in doubt: 1", text)
-        assert "this worker has stopped" in text
-
-    cluster.open(numbers)
-    workers.start("next")
-    assert [handle.result(timeout=60) for handle in handles] == [700, 702]
-    assert cluster.noted("effects", numbers) == numbers
 
 
 def test_the_tasks_of_a_killed_and_of_a_paused_worker_are_checked_and_take_effect_once(cluster):
     workers, numbers = cluster.workers, [400, 401]
-    workers.start("killed", "--threads", "1")
+    cluster.start_worker("killed", "--threads", "1")
     handles = cluster.start_gated([400])
-    workers.start("paused", "--threads", "1")
+    cluster.start_worker("paused", "--threads", "1")
     handles += cluster.start_gated([401])
     workers.kill("killed")
     workers.signal("paused", signal.SIGSTOP)  # its reaper must end the handler
-    workers.start("heir")
-    eventually("both run again", lambda: cluster.noted("starts", numbers) == [400, 400, 401, 401])
+    cluster.start_worker("heir")
+    eventually("both run again", lambda: cluster.noted("start", numbers) == [400, 400, 401, 401])
     cluster.open(numbers)
     assert [handle.result(timeout=60) for handle in handles] == [800, 802]
 
     workers.signal("paused", signal.SIGCONT)
     eventually("a new lease", lambda: len(workers.gateways("paused")) == 2)
-    assert cluster.noted("effects", numbers) == cluster.noted("checks", numbers) == numbers
+    cluster.all_once(numbers)
+    assert cluster.noted("check", numbers) == numbers
 
 
 @pytest.mark.nightly
 def test_a_worker_that_cannot_take_part_says_why_and_ends(cluster, tmp_path):
     workers = cluster.workers
-    workers.start("right")
+    cluster.start_worker("right")
     workers.wait_connected()
     for_mail = worker_environment(cluster.nodes.cluster, token_queues=["mail"])
-    workers.start("token", env={"ONCEKEEPER_TOKEN": "wrong"})
-    workers.start("typo", "--queues", "mial")
-    workers.start("beyond", "--queues", "default", env=for_mail)
-    workers.start("other", app="oncekeeper.chaos.bench.app:app")
+    cluster.start_worker("token", env={"ONCEKEEPER_TOKEN": "wrong"})
+    cluster.start_worker("typo", "--queues", "mial")
+    cluster.start_worker("beyond", "--queues", "default", env=for_mail)
+    cluster.start_worker("other", app="oncekeeper.chaos.bench.app:app")
     expected = {
         "token": "does not accept ONCEKEEPER_TOKEN",
         "typo": "queues: the application names no queue 'mial', only default, mail",
@@ -154,3 +120,23 @@ def test_a_worker_that_cannot_take_part_says_why_and_ends(cluster, tmp_path):
     for name, words in expected.items():
         assert workers.ended(name) == 1
         assert words in workers.log_text(name).splitlines()[-1]
+
+
+@pytest.mark.nightly
+def test_a_task_behind_thousands_that_wait_for_its_place_under_a_limit_is_settled(tmp_path):
+    """Its node has died, and the next owner of its partition cannot read as far as this task."""
+    with remote_cluster(tmp_path, {"partitions": 1}) as cluster:
+        client = cluster.nodes.client
+        cluster.start_worker("worker")
+        cluster.workers.wait_connected()
+        client.request("POST", "/v1/queues/default/limits", json={"concurrency": 1})
+        first = client.submit("remote.gated", {"number": 1}, queue="other")
+        client.submit_many("remote.gated", [{"number": 3}] * 10_000, queue="default", after=[first])
+        cluster.start_gated([2])
+        cluster.open([1])
+        first.result(timeout=60)
+        cluster.nodes.kill(owners(1, cluster.nodes.names)[0])
+        cluster.open([2])
+        eventually("the next task starts", lambda: cluster.noted("start", [3]), 180)
+        assert cluster.noted("end", range(4)) == [1, 2]
+        assert cluster.noted("check", range(4)) == []

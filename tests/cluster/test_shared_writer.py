@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.support import shared_writer_suite as suite
-from tests.support.postgres import running_server
 from tests.support.real_cluster import RealCluster
-from tests.support.real_postgres import PostgresCluster, log_url
+from tests.support.real_postgres import cluster_on
 
 
 @pytest.fixture(params=["embedded", pytest.param("postgresql", marks=pytest.mark.nightly)])
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealCluster]:
-    with ExitStack() as stack:
-        if request.param == "embedded":
-            cluster = stack.enter_context(RealCluster(tmp_path))
-        else:
-            server = stack.enter_context(running_server())
-            cluster = stack.enter_context(PostgresCluster(tmp_path, log_url(server.port)))
+    with cluster_on(request.param, tmp_path) as cluster:
         cluster.up()
         yield cluster
 

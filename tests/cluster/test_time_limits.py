@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,24 +11,21 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.errors import TaskFailed
-from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import PLACES, place_settings, remote_workers
-from tests.support.real_cluster import ALONE
+from tests.support.places import PLACES, cluster_up, imported_app
 
 APP = """
 import asyncio, time
-from pathlib import Path
 
 from oncekeeper import App
+from recorder import record
 
 app = App("letters", ttr="none", on_doubt="rerun")
 
 
 def work(name: str, hangs: bool) -> None:
-    with open(Path(__file__).with_name("effects"), "a") as file:
-        print(name, file=file)
+    record("effects", name)
     while hangs:
         time.sleep(0.01)
 
@@ -65,22 +61,11 @@ WITHOUT_LIMIT = ("isolated", "on_cpu", "on_loop", "on_thread")
 @pytest.fixture(scope="module", params=PLACES)
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder = tmp_path_factory.mktemp("time_limits")
-    (folder / "timed_letters.py").write_text(APP)
-    settings = {**ALONE, "stall_ms": 1000, "cpu_workers": 1}
-    place = place_settings("timed_letters:app", request.param)
-    create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=settings, **place)
-    oncekeeper(folder, "cluster", "up", "--detach")
-    try:
-        with (
-            remote_workers(folder, "timed_letters:app", int(request.param)),
-            pytest.MonkeyPatch.context() as patch,
-        ):
-            patch.syspath_prepend(folder)
-            patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
-            yield folder
-    finally:
-        sys.modules.pop("timed_letters", None)
-        oncekeeper(folder, "cluster", "down", "--timeout", "5")
+    with (
+        imported_app(folder, "timed_letters", APP),
+        cluster_up(folder, "timed_letters:app", workers=int(request.param), stall_ms=1000, cpu_workers=1),
+    ):
+        yield folder
 
 
 def shown(folder: Path, cause: str) -> list[dict[str, Any]]:

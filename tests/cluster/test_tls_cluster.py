@@ -6,7 +6,6 @@ import contextlib
 import json
 import socket
 import ssl
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,53 +20,27 @@ from oncekeeper.raft.messages import Hello, encode
 from tests.support.real_cluster import RealCluster
 
 
-def ready(cluster: RealCluster) -> bool:
-    rows = {row["node"]: row for row in connect_directory(cluster.cluster.dir).get("/v1/nodes")["nodes"]}
-    return all(rows.get(name, {}).get("takes_work") for name in cluster.nodes)
-
-
-def started(cluster: RealCluster, *nodes: str) -> None:
-    cluster.start(*nodes)
-
-    def probe() -> bool:
-        try:
-            return ready(cluster)
-        except Exception:  # noqa: BLE001  # not up yet: asked again until the deadline
-            return False
-
-    eventually("all nodes take work", probe)
-
-
-def refused(cluster: RealCluster, node: str) -> dict[str, int]:
-    for target, answer in connect_directory(cluster.cluster.dir).ask_each("/v1/node"):
-        if target == str(cluster.cluster.peers[node].http):
-            return dict(answer["refused"])
-    raise AssertionError(f"{node} did not answer")
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[RealCluster]:
-    with RealCluster(tmp_path) as running:
-        started(running)
-        yield running
-
-
-def test_strangers_at_a_raft_port_are_counted_in_the_nodes_own_words(cluster: RealCluster):
-    raft = cluster.cluster.peers["n1"].raft
-    assert refused(cluster, "n1") == {}
-    with socket.create_connection((raft.host, raft.port)) as plain:
-        plain.sendall(encode(Hello(cluster.cluster.cluster_id, "n2", "voter", "n1", b"n" * 32)))
-        assert plain.recv(100) == b""
-    # n3's own good certificate, speaking as n2: what a node that was broken into could try.
-    tls = load_tls(load_config(cluster.cluster.config_path("n3")))
-    assert tls is not None
-    with socket.create_connection((raft.host, raft.port)) as raw:
-        shaken = tls.link_client.wrap_socket(raw)
-        shaken.sendall(encode(Hello(cluster.cluster.cluster_id, "n2", "voter", "n1", b"n" * 32)))
-        with contextlib.suppress(ssl.SSLError, ConnectionResetError):  # cut off, which is as good
-            assert shaken.recv(100) == b""
-    eventually("both are counted", lambda: refused(cluster, "n1") == {"plain_text": 1, "wrong_id": 1})
-    eventually("all nodes answer, and take work", lambda: ready(cluster))
+def test_strangers_at_a_raft_port_are_counted_in_the_nodes_own_words(tmp_path: Path):
+    with RealCluster(tmp_path) as cluster:
+        cluster.up()
+        raft = cluster.cluster.peers["n1"].raft
+        assert cluster.api("n1").get("/v1/node")["refused"] == {}
+        with socket.create_connection((raft.host, raft.port)) as plain:
+            plain.sendall(encode(Hello(cluster.cluster.cluster_id, "n2", "voter", "n1", b"n" * 32)))
+            assert plain.recv(100) == b""
+        # n3's own good certificate, speaking as n2: what a node that was broken into could try.
+        tls = load_tls(load_config(cluster.cluster.config_path("n3")))
+        assert tls is not None
+        with socket.create_connection((raft.host, raft.port)) as raw:
+            shaken = tls.link_client.wrap_socket(raw)
+            shaken.sendall(encode(Hello(cluster.cluster.cluster_id, "n2", "voter", "n1", b"n" * 32)))
+            with contextlib.suppress(ssl.SSLError, ConnectionResetError):  # cut off, which is as good
+                assert shaken.recv(100) == b""
+        eventually(
+            "both are counted",
+            lambda: cluster.api("n1").get("/v1/node")["refused"] == {"plain_text": 1, "wrong_id": 1},
+        )
+        cluster.wait_up()
 
 
 @pytest.mark.nightly
@@ -80,10 +53,10 @@ def test_an_old_directory_starts_without_tls_and_goes_over_by_one_command(tmp_pa
         path.write_text(json.dumps(content))
         for file in (cluster.cluster.dir / "certs").iterdir():
             file.unlink()
-        started(cluster)
+        cluster.up()
         applied = connect_directory(cluster.cluster.dir).get("/v1/node")["applied_index"]
         cluster.kill("n1")
         assert run(["certs", "init", "--dir", str(cluster.cluster.dir)]) == 0
         assert open_cluster(cluster.cluster.dir).tls
-        started(cluster)
+        cluster.up()
         assert connect_directory(cluster.cluster.dir).get("/v1/node")["applied_index"] >= applied

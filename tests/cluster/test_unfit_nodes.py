@@ -28,7 +28,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PostgresCl
         patch.setenv("PGPORT", str(server.port))
         proxy = toxiproxy.proxy("log", f"127.0.0.1:{server.port}")
         url = "postgresql://postgres@127.0.0.1/postgres"
-        with PostgresCluster(folder, url, app="tests.support.breakable_app:app") as cluster:
+        with PostgresCluster(folder, url) as cluster:
             broken = str(cluster.home / "broken")
             cluster.start("n1", env={"PGPORT": proxy.listen.partition(":")[2], "ONCE_TEST_BROKEN": broken})
             cluster.up("n2", "n3")

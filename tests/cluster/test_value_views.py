@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,17 +11,16 @@ import pytest
 
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.errors import Refused, TaskCancelled, TaskFailed
-from oncekeeper.node.cluster.directory import create
 from oncekeeper.node.telemetry.stall import CAUSES
 from tests.support.cli_shop import oncekeeper
-from tests.support.places import PLACES, place_settings, remote_workers
-from tests.support.real_cluster import ALONE
+from tests.support.places import PLACES, cluster_up, imported_app
 
 APP = """
 import time
 from pathlib import Path
 
 from oncekeeper import App, InDoubt, current_task
+from recorder import record
 
 here = Path(__file__).parent
 app = App("valueshop", retries=0)
@@ -36,8 +33,7 @@ def act(text: str) -> str:
         raise InDoubt("the bank has not answered")
     while text.startswith("wait") and not (here / text).exists():
         time.sleep(0.02)
-    with open(here / "effects", "a") as file:
-        file.write(text + "\\n")
+    record("effects", text)
     return text
 
 
@@ -88,21 +84,11 @@ class Shop:
 @pytest.fixture(scope="module", params=PLACES)
 def running(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("values")
-    (folder / "valueshop.py").write_text(APP)
-    place = place_settings("valueshop:app", request.param)
-    create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings={**ALONE, "stall_ms": 1200}, **place)
-    oncekeeper(folder, "cluster", "up", "--detach")
-    try:
-        with (
-            remote_workers(folder, "valueshop:app", int(request.param)),
-            pytest.MonkeyPatch.context() as patch,
-        ):
-            patch.syspath_prepend(folder)
-            patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
-            yield Shop(folder, importlib.import_module("valueshop"))
-    finally:
-        sys.modules.pop("valueshop", None)
-        oncekeeper(folder, "cluster", "down", "--timeout", "5")
+    with (
+        imported_app(folder, "valueshop", APP) as tasks,
+        cluster_up(folder, "valueshop:app", workers=int(request.param), stall_ms=1200),
+    ):
+        yield Shop(folder, tasks)
 
 
 @pytest.fixture

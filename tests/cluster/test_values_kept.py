@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from oncekeeper.chaos.harness.waiting import eventually
 from tests.support.cli_shop import oncekeeper
-from tests.support.postgres import running_postgres
 from tests.support.real_cluster import RealCluster
-from tests.support.real_postgres import PostgresCluster, log_url
+from tests.support.real_postgres import cluster_on
 from tests.support.value_stage import APP, SECRET, staged
 from tests.support.values_suite import submit_in_turns
 
@@ -50,13 +48,7 @@ def test_the_rules_hold_for_encrypted_tasks_and_no_file_shows_a_value(tmp_path: 
 @pytest.mark.parametrize("log", ["embedded", "postgresql"])
 def test_lines_go_on_in_order_after_a_restore(tmp_path: Path, log: str) -> None:
     """The lines have moved on since the backup. A log in PostgreSQL stays as it is."""
-    with ExitStack() as stack:
-        if log == "embedded":
-            cluster = RealCluster(tmp_path, app=APP, nodes=1)
-        else:
-            url = log_url(stack.enter_context(running_postgres()))
-            cluster = PostgresCluster(tmp_path, url, app=APP, nodes=1)
-        stage = stack.enter_context(staged(cluster))
+    with cluster_on(log, tmp_path, app=APP, nodes=1) as cluster, staged(cluster) as stage:
         moved = ["ends", "moves"]
         stage.submit("deposit", [*moved, "stays"], mishap="wait")
         stage.submit("rebuild", ["ends", "stays"] * 5, mishap="wait")

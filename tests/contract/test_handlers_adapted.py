@@ -16,8 +16,9 @@ from oncekeeper.cli.preparing import open_log
 from oncekeeper.node.cluster.directory import create
 from oncekeeper.worker.messages import Ended
 from tests.support.adapted.deeds import MISHAPS, NOTES, RESULTS
+from tests.support.recorder import lines
 from tests.support.seeing_app import ERRORS
-from tests.support.worker_pool import Bench, bench, body, lines
+from tests.support.worker_pool import Bench, bench, body
 
 
 @dataclass(frozen=True)

@@ -23,15 +23,8 @@ from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.output import PrintedLine
 from oncekeeper.worker.work_journal import DATA_AT
 from tests.support.programs import ROOT
-from tests.support.worker_pool import (
-    LEASE_FOR_EVER,
-    Bench,
-    bench,
-    body,
-    ended_workers,
-    is_running,
-    lines,
-)
+from tests.support.recorder import lines
+from tests.support.worker_pool import LEASE_FOR_EVER, Bench, bench, body, ended_workers, is_running
 
 DONE, RAISED, INVALID = Ended.DONE, Ended.RAISED, Ended.INVALID
 CRASHED, NOT_STARTED = Ended.CRASHED, Ended.NOT_STARTED

@@ -9,7 +9,8 @@ import pytest
 from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.worker.messages import Ended, Mode
 from tests.support.hostile_deeds import ASYNC_DEEDS
-from tests.support.worker_pool import bench, body, lines
+from tests.support.recorder import lines
+from tests.support.worker_pool import bench, body
 
 
 async def test_checks_answer_true_false_or_unsure(tmp_path: Path) -> None:

@@ -13,7 +13,8 @@ from oncekeeper.node.pools.events import RoomChanged, WorkerFailed, WorkerStarte
 from oncekeeper.node.pools.process import WorkerProcess
 from oncekeeper.worker.frames import Spec
 from oncekeeper.worker.messages import COMPUTING, COMPUTING_AHEAD, Ended
-from tests.support.worker_pool import bench, body, lines
+from tests.support.recorder import lines
+from tests.support.worker_pool import bench, body
 
 DONE = Ended.DONE
 

@@ -15,7 +15,8 @@ from oncekeeper.node.pools import questions, slot
 from oncekeeper.node.pools.evidence import read_testimony
 from oncekeeper.worker.messages import Ended, Mode, Part, Work
 from oncekeeper.worker.work_journal import ENTRY_COUNT
-from tests.support.worker_pool import bench, body, ended_workers, is_running, lines
+from tests.support.recorder import lines, record
+from tests.support.worker_pool import bench, body, ended_workers, is_running
 
 DONE, RAISED = Ended.DONE, Ended.RAISED
 CRASHED, TIMED_OUT, NOT_STARTED = Ended.CRASHED, Ended.TIMED_OUT, Ended.NOT_STARTED
@@ -267,8 +268,7 @@ async def test_a_worker_that_grows_finishes_what_runs_before_it_is_replaced(tmp_
         # Near the bound, and not above it: there the neighbours would have only a second.
         assert await it.states("bad.leak", body(mebibytes=380 - (grown.rss_bytes >> 20))) == [DONE]
         await eventually_async("another one takes its place", lambda: len(it.pids()) == 3)
-        with meeting.open("a") as file:
-            file.write("they may end now\n")
+        record(meeting, "they may end now")
         assert [end.ended for end in await it.ends(neighbours, 10)] == [DONE] * 10
         await eventually_async("it was replaced", lambda: grown.pid not in it.pids())
         (ended,) = await ended_workers(it)

@@ -11,7 +11,8 @@ import pytest
 
 from oncekeeper import App
 from oncekeeper.node.pools.events import WorkerStartError
-from tests.support.worker_pool import bench, lines
+from tests.support.recorder import lines, record
+from tests.support.worker_pool import bench
 
 app = App("hooked")
 said = Path(os.environ.get("ONCE_TEST_SAID", "/dev/null"))
@@ -19,8 +20,7 @@ loops = []
 
 
 def say(what: str) -> None:
-    with said.open("a") as file:
-        file.write(f"{os.getpid()} {what}\n")
+    record(said, os.getpid(), what)
 
 
 @app.worker_start

@@ -11,7 +11,8 @@ from oncekeeper.node.pools import supervisor
 from oncekeeper.node.pools.events import WorkerStartError
 from oncekeeper.node.pools.evidence import incarnations, name_incarnation
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import bench, body, lines
+from tests.support.recorder import lines
+from tests.support.worker_pool import bench, body
 
 APP = """
 import os, time

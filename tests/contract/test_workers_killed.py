@@ -22,8 +22,9 @@ from oncekeeper.node.pools.evidence import Evidence, read_testimony
 from oncekeeper.raft.ledger.commands import Fact
 from oncekeeper.worker.deadlines import LOOK_NS
 from oncekeeper.worker.work_journal import BOOT_ID_VARIABLE
+from tests.support.recorder import lines
 from tests.support.worker_node import NodeProcess
-from tests.support.worker_pool import is_running, lines
+from tests.support.worker_pool import is_running
 
 Start = Callable[..., NodeProcess]
 

@@ -15,7 +15,8 @@ from oncekeeper.node.pools import watchdog
 from oncekeeper.node.pools.events import PoolSettings, WorkerFailed
 from oncekeeper.worker.messages import APART, Culprit, Ended
 from tests.support.programs import ROOT
-from tests.support.worker_pool import APP, LEASE_FOR_EVER, Bench, bench, body, is_running, lines
+from tests.support.recorder import lines
+from tests.support.worker_pool import APP, LEASE_FOR_EVER, Bench, bench, body, is_running
 
 
 def now_ns() -> int:

@@ -19,16 +19,12 @@ from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import HandlerMoved, WorkerEnded
 from oncekeeper.worker.messages import Ended
 from tests.support.programs import run_program
-from tests.support.worker_pool import bench, body, ended_workers, is_running, lines
+from tests.support.recorder import lines, wait_for_file
+from tests.support.worker_pool import bench, body, ended_workers, is_running
 
 APP = f"{__name__}:app"
 app = App("limits", ttr=60)
 leaked: list[bytes] = []
-
-
-def wait_for(path: str) -> None:
-    while not os.path.exists(path):
-        time.sleep(0.02)
 
 
 @app.task(kind="io")
@@ -55,13 +51,13 @@ def need(mebibytes: int) -> int:
 
 @app.task(kind="io")
 def export(until: str) -> None:
-    wait_for(until)
+    wait_for_file(until)
 
 
 @app.task(ttr=0.2)
 async def call(until: str = "", leaves: str = "") -> None:
     if leaves == "a thread":
-        await asyncio.to_thread(wait_for, until)
+        await asyncio.to_thread(wait_for_file, until)
     if leaves == "a subtask":
         await asyncio.shield(asyncio.create_task(poll(until)))
     await asyncio.sleep(600)

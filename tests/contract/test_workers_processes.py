@@ -8,36 +8,32 @@ import pytest
 
 from oncekeeper import App, InvalidHandler, current_worker
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import LEASE_FOR_EVER, bench, body, lines
+from tests.support.recorder import lines, write_module
+from tests.support.worker_pool import LEASE_FOR_EVER, bench, body
 
 APP = """
 import os, time
-from pathlib import Path
 from oncekeeper import App, current_worker
+from recorder import lines, record, wait_for_file
 
 app = App("t", processes=2)
-STARTED = Path(__file__).with_name("started")
-ARRIVED = Path(__file__).with_name("arrived")
-with open(STARTED, "a") as file:
-    print(current_worker().node, current_worker().kind, current_worker().is_first, file=file)
+record("started", current_worker().node, current_worker().kind, current_worker().is_first)
 
 
 @app.task(isolate=True, ttr="none")
 def meet() -> None:
-    with open(ARRIVED, "a") as file:
-        print(os.getpid(), file=file)
-    while len(set(ARRIVED.read_text().split())) < 2:
+    record("arrived", os.getpid())
+    while len(set(lines("arrived"))) < 2:
         time.sleep(0.01)
 
 
 @app.task(isolate=True, ttr="none")
 def step(name: str) -> str:
-    with open(ARRIVED, "a") as file:
-        print(name, os.getpid(), file=file)
+    record("arrived", name, os.getpid())
     if name == "crash":
         os._exit(3)
-    while name == "slow" and not ARRIVED.with_name("go").exists():
-        time.sleep(0.01)
+    if name == "slow":
+        wait_for_file("go")
     return name
 """
 
@@ -46,7 +42,7 @@ def step(name: str) -> str:
 async def test_the_application_decides_how_many_processes_there_are(
     tmp_path: Path, isolated_workers: int
 ) -> None:
-    (tmp_path / "t.py").write_text(APP)
+    write_module(tmp_path, "t", APP)
     settings = {"isolated_workers": isolated_workers, "node": "n7", "io_workers": 2}
     async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path, **settings) as it:
         for number in [it.submit("t.meet", [body()], start=start) for start in range(1, 6)]:
@@ -57,7 +53,7 @@ async def test_the_application_decides_how_many_processes_there_are(
 
 
 async def test_tasks_behind_a_slow_one_are_recalled_and_its_process_goes_on(tmp_path: Path) -> None:
-    (tmp_path / "t.py").write_text(APP.replace("processes=2", "processes=1"))
+    write_module(tmp_path, "t", APP.replace("processes=2", "processes=1"))
     async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path) as it:
         number = it.submit("t.step", [body(name=name) for name in ("first", "slow", "third", "fourth")])
         first, *behind = await it.ends(number, 3)
@@ -74,7 +70,7 @@ async def test_tasks_behind_a_slow_one_are_recalled_and_its_process_goes_on(tmp_
 
 
 async def test_a_crash_costs_the_other_isolated_tasks_of_a_work_nothing(tmp_path: Path) -> None:
-    (tmp_path / "t.py").write_text(APP)
+    write_module(tmp_path, "t", APP)
     async with bench(tmp_path / "work", app="t:app", app_dir=tmp_path) as it:
         parts = await it.run("t.step", *(body(name=name) for name in ("first", "crash", "third")))
     assert [part.ended for part in parts] == [Ended.DONE, Ended.CRASHED, Ended.NOT_STARTED]

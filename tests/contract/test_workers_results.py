@@ -21,10 +21,10 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.embedded.log import EmbeddedLog, open_log
 from oncekeeper.log.port import TaskResult, TooLarge, Unsent
 from oncekeeper.worker.messages import Culprit, Ended
-from tests.support.worker_pool import bench, body, lines
+from tests.support.recorder import home, lines, record
+from tests.support.worker_pool import bench, body
 
 APP = f"{__name__}:app"
-FOLDER = "ONCE_TEST_RESULTS"
 KINDS = ("io", "cpu", "async")
 LARGE, BROKEN, RAISES, WAITS, CRASHES = -1, -2, -3, -4, -5
 
@@ -32,12 +32,7 @@ app = App("kept")
 
 
 def here(name: str) -> Path:
-    return Path(os.environ[FOLDER], name)
-
-
-def say(name: str, what: object) -> None:
-    with here(name).open("a") as file:
-        file.write(f"{what}\n")
+    return home() / name
 
 
 def act(n: int) -> int:
@@ -47,7 +42,7 @@ def act(n: int) -> int:
         os.kill(os.getpid(), signal.SIGKILL)
     while n == WAITS and not here("go-on").exists():
         time.sleep(0.01)
-    say("effects", n)
+    record("effects", n)
     return n
 
 
@@ -65,7 +60,7 @@ def use_a_log_with_faults() -> None:
     keep = EmbeddedLog.keep_results
 
     def keep_or_fail(log: EmbeddedLog, results: Sequence[TaskResult]) -> None:
-        say("tries", len(results))
+        record("tries", len(results))
         values = {int(each.text) for each in results}
         if here("away").exists():
             raise Unsent("the log is away")
@@ -87,7 +82,7 @@ def use_a_log_with_faults() -> None:
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(FOLDER, str(tmp_path))
+    monkeypatch.setenv("ONCE_TEST_HOME", str(tmp_path))
     open_log(here("log.db"), create=True).close()
 
 
@@ -97,7 +92,7 @@ def kept() -> dict[object, int]:
 
 
 def effects() -> list[int]:
-    return sorted(map(int, lines(here("effects"))))
+    return sorted(map(int, lines("effects")))
 
 
 def bodies(*numbers: int) -> list[bytes]:
@@ -111,7 +106,7 @@ async def test_tasks_share_writes_and_a_result_that_cannot_be_stored_harms_no_ot
         ends = await it.run(f"kept.{kind}", *bodies(*numbers))
         assert [(each.ended, each.results) for each in ends] == [(Ended.DONE, (b"%d" % n,)) for n in numbers]
         assert (kept(), effects()) == ({n: n for n in numbers}, numbers)
-        assert len(lines(here("tries"))) < len(numbers)
+        assert len(lines("tries")) < len(numbers)
 
         ends = await it.run(f"kept.{kind}", *bodies(1, LARGE, 3, BROKEN, 5, RAISES, 7), start=1001)
     done = Ended.DONE
@@ -142,7 +137,7 @@ async def test_tasks_wait_for_a_log_that_is_away_beyond_their_time_to_run(kind: 
     here("away").touch()
     async with bench(here("work"), app=APP) as it:
         number = it.submit(f"kept.{kind}", bodies(1, 2, 3), ttr_ms=1000)
-        await eventually_async("the worker tries", lambda: lines(here("tries")))
+        await eventually_async("the worker tries", lambda: lines("tries"))
         over_s = time.time() + 1.5
         await eventually_async(
             "it still tries after the time to run", lambda: here("tries").stat().st_mtime > over_s

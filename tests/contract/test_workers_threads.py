@@ -12,12 +12,13 @@ from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools.events import RoomChanged, WorkerStartError
 from oncekeeper.worker.messages import COMPUTING, Ended, Mode
 from tests.support.postgres import not_as_guest, running_postgres
-from tests.support.worker_pool import bench, body, lines
+from tests.support.recorder import lines, write_module
+from tests.support.worker_pool import bench, body
 
 APP = """
 import asyncio, os, threading, time
-from pathlib import Path
 from oncekeeper import App, current_task
+from recorder import record
 from oncekeeper.worker import threads
 
 threads.IDLE_S = 0.3
@@ -26,33 +27,28 @@ mine = threading.local()
 BARRIER = threading.Barrier(50)
 
 
-def note(name, *words):
-    with open(Path(__file__).with_name(name), "a") as file:
-        print(*words, file=file)
-
-
 class Connection:
     def __init__(self):
         self.cycle = self
-        note("opened", threading.get_ident())
+        record("opened", threading.get_ident())
 
     def __del__(self):
-        note("closed")
+        record("closed")
 
 
 @app.task
 def work(seconds: float) -> None:
     if not hasattr(mine, "connection"):
         mine.connection = Connection()
-    note("steps", 1, os.getpid())
+    record("steps", 1, os.getpid())
     time.sleep(seconds)
-    note("steps", -1, os.getpid())
+    record("steps", -1, os.getpid())
 
 
 @app.task
 async def wait_for_child() -> None:
     child = asyncio.create_task(asyncio.sleep(3600))
-    note("waits")
+    record("waits")
     await child
 
 
@@ -81,18 +77,17 @@ def has_limit(number: int, word: str = "a") -> bool:
 
 @app.on_failure
 def failed(task, error):
-    note("failed", task.arguments)
+    record("failed", task.arguments)
 
 
 @app.thread_stop
 def stopped():
-    note("stopped", threading.get_ident())
+    record("stopped", threading.get_ident())
 """
 
 
 def write_app(folder: Path, threads: int | None) -> dict:
-    (folder / "t.py").write_text(APP.replace("THREADS", str(threads)))
-    return {"app": "t:app", "app_dir": folder}
+    return write_module(folder, "t", APP.replace("THREADS", str(threads)))
 
 
 async def test_all_processes_of_a_node_share_the_threads_of_the_application(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 from pathlib import Path
 
@@ -13,28 +12,24 @@ from oncekeeper.chaos.harness.waiting import eventually_async
 from oncekeeper.node.pools import slot
 from oncekeeper.node.pools.events import WorkerStarted
 from oncekeeper.worker.messages import Ended
-from tests.support.worker_pool import Bench, bench, body, is_running, lines
+from tests.support.recorder import lines, write_module
+from tests.support.worker_pool import Bench, bench, body, is_running
 
 APP = """
 import ctypes, os, time
 from pathlib import Path
 
 from oncekeeper import App
+from recorder import record, wait_for_file
 
 app = App("t", ttr="none")
-HERE, KEPT = Path(__file__).parent, []
-
-
-def begin(name):
-    with open(HERE / name, "a") as file:
-        print(os.getpid(), file=file)
+KEPT = []
 
 
 @app.task
 def export(name: str) -> None:
-    begin(name)
-    while not (HERE / "go").exists():
-        time.sleep(0.01)
+    record(name, os.getpid())
+    wait_for_file("go")
 
 
 @app.task
@@ -45,25 +40,20 @@ def leak() -> None:
 
 @app.task
 def hold_lock() -> None:
-    begin("held")
+    record("held", os.getpid())
     ctypes.PyDLL(None).sleep(3600)
 
 
 @app.task
 async def block_loop() -> None:
-    begin("held")
+    record("held", os.getpid())
     time.sleep(3600)
 
 
 @app.task
 def quick() -> None:
-    begin("quick")
+    record("quick", os.getpid())
 """
-
-
-def write_app(folder: Path) -> dict:
-    (folder / "t.py").write_text(APP)
-    return {"app": "t:app", "app_dir": folder, "io_workers": 1}
 
 
 def started(it: Bench) -> int:
@@ -74,13 +64,13 @@ def started(it: Bench) -> int:
 async def test_a_worker_that_is_replaced_finishes_its_task_or_is_stopped_by_a_cancel(
     tmp_path: Path, why: str
 ) -> None:
-    async with bench(tmp_path / "work", memory_bytes_max=400 << 20, **write_app(tmp_path)) as it:
+    async with bench(tmp_path / "work", memory_bytes_max=400 << 20, **write_module(tmp_path, "t", APP)) as it:
         kept = it.submit("t.export", [body(name="kept")], start=1)
         cancelled = it.submit("t.export", [body(name="cancelled")], start=2)
         await eventually_async("both run", lambda: lines(tmp_path / "kept") and lines(tmp_path / "cancelled"))
         if why == "deploy":
             (code := tmp_path / "code").mkdir()
-            shutil.copy(tmp_path / "t.py", code)
+            write_module(code, "t", APP)
             await it.pools.change(str(code))
         else:
             assert await it.states("t.leak", body()) == [Ended.DONE]
@@ -112,7 +102,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_tasks_behind_one_that_holds_up_its_process_are_named_until_a_person_ends_it(
     tmp_path: Path, impatient: None, handler: str, how: str, remedy: str
 ) -> None:
-    async with bench(tmp_path / "work", **write_app(tmp_path)) as it:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
         it.submit(handler, [body()], start=7)
         await eventually_async("it holds up its process", lambda: lines(tmp_path / "held"))
         behind = it.submit("t.quick", [body()], start=8)
@@ -129,7 +119,7 @@ async def test_tasks_behind_one_that_holds_up_its_process_are_named_until_a_pers
 
 @pytest.mark.nightly
 async def test_a_process_that_one_task_holds_up_gets_no_other_task(tmp_path: Path, impatient: None) -> None:
-    async with bench(tmp_path / "work", **write_app(tmp_path)) as it:
+    async with bench(tmp_path / "work", **write_module(tmp_path, "t", APP)) as it:
         it.submit("t.hold_lock", [body()])
         await eventually_async("another worker has started", lambda: started(it) == 2)
         assert await it.states("t.quick", body()) == [Ended.DONE]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,7 @@ from oncekeeper.chaos.local_kafka.broker import Kafka
 from oncekeeper.dedup.ids import Ids, id_text
 from oncekeeper.log.delay_port import ENQUEUE
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.times import wall_ms
 from tests.support.kafka_broker import Private
 from tests.support.real_kafka import KafkaCluster, working, working_on
 
@@ -22,10 +23,6 @@ from tests.support.real_kafka import KafkaCluster, working, working_on
 def cluster(kafka: Kafka, tmp_path_factory: pytest.TempPathFactory) -> Iterator[KafkaCluster]:
     with working_on(kafka, tmp_path_factory.mktemp("delays")) as running:
         yield running
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def submit(cluster: KafkaCluster, count: int, dues_ms: Sequence[int], others: str = ENQUEUE) -> int:
@@ -42,15 +39,12 @@ def submit(cluster: KafkaCluster, count: int, dues_ms: Sequence[int], others: st
                 bodies=tuple(json.dumps({"name": cluster.name()}).encode() for _ in range(count)),
                 due_ms=due_ms,
                 then=others if number % 6 == 0 else "",
-                submitted_ms=now_ms(),
+                submitted_ms=wall_ms(),
             )
         )
         cluster.history.submit(ids, "check", due_ns=due_ms * 1_000_000)
-    log = cluster.open_log()
-    try:
+    with closing(cluster.open_log()) as log:
         log.append(batches)
-    finally:
-        log.close()
     return count * len(dues_ms)
 
 
@@ -72,7 +66,7 @@ def test_a_node_that_is_killed_when_its_tasks_are_due_leaves_them_to_others_and_
     cluster: KafkaCluster,
 ) -> None:
     began = len(cluster.sink.read())
-    due_ms = now_ms() + 20_000
+    due_ms = wall_ms() + 20_000
     tasks = submit(cluster, 50, [due_ms + 20 * number for number in range(60)])
     cluster.wait_committed()
     eventually("some have run", lambda: len(cluster.sink.read()) > began + 100)
@@ -93,7 +87,7 @@ def test_a_node_that_is_killed_at_any_step_loses_none_and_none_runs_twice(
     victim = next(iter(cluster.nodes))
     cluster.kill(victim)
     cluster.up(victim, crash_at=crash_at)
-    due_ms = now_ms() + 4_000
+    due_ms = wall_ms() + 4_000
     tasks = submit(cluster, 20, [due_ms + 50 * number for number in range(24)])
     assert cluster.died() == victim
     cluster.up(victim)
@@ -108,7 +102,7 @@ def test_a_delayed_task_that_was_cancelled_can_be_retried(kafka: Kafka, prefix: 
         ids, api = [], cluster.api()
         for keys in ((), ("a key",)):
             body = json.dumps({"name": cluster.name()}).encode()
-            ids += cluster.client.send("real.once", [body], keys=keys, due_ms=now_ms() + 3_600_000)
+            ids += cluster.client.send("real.once", [body], keys=keys, due_ms=wall_ms() + 3_600_000)
         for task_id in ids:
             cluster.wait_committed()
             api.post(f"/v1/tasks/{id_text(task_id)}/cancel", {})
@@ -132,11 +126,11 @@ def test_what_became_due_without_a_broker_runs_once_when_it_is_back(
     broker = private_kafka()
     with KafkaCluster(tmp_path, broker.bootstrap()) as cluster:
         cluster.up()
-        dues = [now_ms() + 15_000 + 20 * number for number in range(30)]
+        dues = [wall_ms() + 15_000 + 20 * number for number in range(30)]
         tasks = submit(cluster, 10, dues, others="")
         eventually("all are handed on, or have run", lambda: handed_on(cluster) == tasks)
         broker.kill()
-        eventually("all are due", lambda: now_ms() > dues[-1])
+        eventually("all are due", lambda: wall_ms() > dues[-1])
         broker.start()
         eventually("they run", lambda: len(cluster.sink.read()) >= tasks)
         cluster.wait_committed()

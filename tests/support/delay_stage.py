@@ -167,11 +167,8 @@ class Stage:
         """This one node's answer."""
         cluster = self.cluster.client.cluster
         address = str(self.cluster.cluster.peers[node].http)
-        nodes = ApiClient([address], cluster.token, tls_context(cluster.ca))
-        try:
+        with closing(ApiClient([address], cluster.token, tls_context(cluster.ca))) as nodes:
             return nodes.ask_one(address, "POST", path, msgspec.json.encode(body), timeout_s=30, connect_s=30)
-        finally:
-            nodes.close()
 
     def reschedule(self, task_id: TaskId, due_ms: int, node: str) -> int | None:
         """What this one node answered; None: it died. Where nobody knows, either time may be the task's."""

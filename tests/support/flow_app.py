@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
 import sqlalchemy as sa
 
 from oncekeeper import App, checks, current_task
+from tests.support.recorder import home
 
-HOME = Path(os.environ["ONCE_TEST_HOME"])
+HOME = home()
 engine = sa.create_engine(f"sqlite:///{HOME / 'shop.db'}", connect_args={"timeout": 60})
 app = App("flow", outbox=engine, retry_delay="50ms", retries=20)
 LATE = {"delay": "150ms"}  # so that a dependent which starts too early finds a leaf missing

@@ -19,10 +19,11 @@ LEAVES = [0, 1, 2, 3]
 WAIT_S = 120
 
 
-def make_tables(home: Path) -> None:
-    with closing(sqlite3.connect(home / "shop.db")) as database:
+def start(cluster: RealCluster) -> None:
+    with closing(sqlite3.connect(cluster.home / "shop.db")) as database:
         database.execute("PRAGMA journal_mode = WAL")
         database.executescript("CREATE TABLE leaves (flow, what); CREATE TABLE ends (flow, what)")
+    cluster.up()
 
 
 def rows(home: Path, table: str, prefix: str) -> list[tuple[str, int]]:

@@ -12,12 +12,12 @@ import contextlib
 import decimal
 import functools
 import os
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from tests.support.hostile_deeds import ASYNC_DEEDS, DEEDS, Return, tenant
 from tests.support.real_app import HOME, app, effect
+from tests.support.recorder import wait_for_file
 
 decimal.getcontext().prec = 20  # the import sets what all tasks shall find
 
@@ -42,8 +42,7 @@ def run(name: str, do: str) -> Any:
 def threaded(name: str, do: str = "") -> Any:
     if do == "waits":
         catch(name)
-        while not (HOME / "released" / name).exists():
-            time.sleep(0.005)
+        wait_for_file(f"released/{name}")
     return run(name, do)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ctypes
 import os
 import time
-from pathlib import Path
 
 from oncekeeper import App
+from tests.support.recorder import lines, record
 
 app = App("alone")
 leaked: list[bytes] = []
@@ -16,9 +16,8 @@ leaked: list[bytes] = []
 @app.task(isolate=True, memory="300MB", ttr=60)
 def do(path: str, deed: str) -> int:
     """Waits until three tasks run, and then does its deed."""
-    with open(path, "a") as file:
-        file.write("here\n")
-    while Path(path).read_text().count("\n") < 3:
+    record(path, "here")
+    while len(lines(path)) < 3:
         time.sleep(0.005)
     if deed == "crash":
         ctypes.string_at(0)

@@ -20,6 +20,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -167,8 +168,7 @@ class ProxiedKafka:
 def proxied(directory: Path, **options: Any) -> Iterator[ProxiedKafka]:
     """``proxy.add``, ``proxy.enable`` and ``proxy.heal`` as chaos/harness/toxiproxy.py has them."""
     directory.mkdir(parents=True, exist_ok=True)
-    toxiproxy = Toxiproxy(Path(tool("get-toxiproxy")), directory / "toxiproxy.log")
-    try:
+    with closing(Toxiproxy(Path(tool("get-toxiproxy")), directory / "toxiproxy.log")) as toxiproxy:
         kafka = Kafka.create(
             directory / "kafka", version=tested_version(), listeners={"PROXIED": "PLAINTEXT"}, **options
         )
@@ -184,8 +184,6 @@ def proxied(directory: Path, **options: Any) -> Iterator[ProxiedKafka]:
             yield ProxiedKafka(kafka, proxy, toxiproxy)
         finally:
             kafka.kill()
-    finally:
-        toxiproxy.close()
 
 
 @contextlib.contextmanager
@@ -347,8 +345,7 @@ def stored(bootstrap: str, topic: str, **settings: Any) -> list[Message]:
     """All that a topic holds at this moment, in the order of partitions and offsets."""
     given = {"group.id": unique_prefix(), "enable.auto.commit": False, "enable.partition.eof": True,
              "fetch.wait.max.ms": 50}  # fmt: skip
-    consumer = Consumer({"bootstrap.servers": bootstrap, **given, **_dotted(settings)})
-    try:
+    with closing(Consumer({"bootstrap.servers": bootstrap, **given, **_dotted(settings)})) as consumer:
         unread = set(consumer.list_topics(topic, timeout=ANSWER_S).topics[topic].partitions)
         consumer.assign([TopicPartition(topic, each, OFFSET_BEGINNING) for each in unread])
         found: list[Message] = []
@@ -367,8 +364,6 @@ def stored(bootstrap: str, topic: str, **settings: Any) -> list[Message]:
                 else:
                     raise KafkaException(error)
         return sorted(found, key=lambda message: (message.partition() or 0, message.offset() or 0))
-    finally:
-        consumer.close()
 
 
 def _dotted(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
-import time
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from oncekeeper import App, current_task
+from tests.support.recorder import home, record, wait_for_file
 
 if TYPE_CHECKING:
     from tests.support.real_cluster import RealCluster
@@ -18,16 +16,11 @@ PDF = "ü" + "x" * 5_000_000
 app = App("large", on_doubt="rerun", retries=1, ttr=120)
 
 
-def home() -> Path:
-    return Path(os.environ["ONCE_TEST_HOME"])
-
-
 @app.task(keep_result=True)
 def mail(way: str, pdf: str) -> str:
     if way == "dead" and not (home() / "mended").exists():
         raise OSError("the mail server is down")
-    with open(home() / "mails", "a") as out:
-        out.write(f"{way} {pdf.startswith(PDF)}\n")
+    record("mails", way, pdf.startswith(PDF))
     return pdf
 
 
@@ -43,10 +36,8 @@ def measure() -> int:
 
 @app.task(kind="io", concurrency=2, ttr=600)
 def archive(number: int, pdf: str) -> None:
-    while not (home() / "open").exists():
-        time.sleep(0.05)
-    with open(home() / "archived", "a") as out:
-        out.write(f"{number} {pdf == PDF}\n")
+    wait_for_file("open")
+    record("archived", number, pdf == PDF)
 
 
 def send_in_all_ways(cluster: RealCluster) -> None:

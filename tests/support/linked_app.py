@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
-from pathlib import Path
 from typing import Any
 
 import sqlalchemy as sa
 
 from oncekeeper import App, checks, current_task
+from tests.support.recorder import home, record
 
-HOME = Path(os.environ["ONCE_TEST_HOME"])
+HOME = home()
 engine = sa.create_engine(f"sqlite:///{HOME / 'shop.db'}")
 app = App("linked", outbox=engine, on_doubt="rerun", retries=0)
 HELD_UP = app.queue("held-up")
@@ -19,8 +18,7 @@ HELD_UP = app.queue("held-up")
 
 def note(name: str, tasks: Any, after: Any = ()) -> None:
     link = {"by": current_task().id_text, "handler": f"linked.{name}", "ids": [each.id for each in tasks]}
-    with (HOME / "links").open("a") as file:
-        file.write(json.dumps(link | {"after": [each.id for each in after]}) + "\n")
+    record("links", json.dumps(link | {"after": [each.id for each in after]}))
 
 
 @app.task

@@ -4,25 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
-from pathlib import Path
 
 from oncekeeper import App, GiveUp
+from tests.support.recorder import record, wait_for_file
 
-HOME = Path(os.environ["ONCE_TEST_HOME"])
 app = App("losses", ttr=600, retry_delay=0.1)
 
 
-def note(what: str, name: str) -> None:
-    with open(HOME / what, "a") as file:
-        file.write(f"{name}\n")
-
-
 def wait(name: str) -> None:
-    note("starts", name)
-    while not (HOME / "go").exists():
-        time.sleep(0.02)
-    note("done", name)
+    record("starts", name)
+    wait_for_file("go")
+    record("done", name)
 
 
 @app.task(on_doubt="rerun", retries=0)
@@ -42,7 +34,7 @@ def skip(name: str) -> None:
 
 @app.task(on_doubt="check")
 def poison(name: str) -> None:
-    note("starts", name)
+    record("starts", name)
     os._exit(1)
 
 
@@ -53,13 +45,13 @@ def was_poisoned(name: str) -> bool:
 
 @app.task
 def give_up(name: str) -> None:
-    note("starts", name)
+    record("starts", name)
     raise GiveUp("the card was declined")
 
 
 @app.task(retries=0)
 def fail(name: str) -> None:
-    note("starts", name)
+    record("starts", name)
     raise ValueError("the last try")
 
 
@@ -75,10 +67,10 @@ if os.environ.get("LOSSES_NEW"):
 
     @app.task
     def mail(name: str, language: str = "en") -> None:
-        note("done", name)
+        record("done", name)
 
 else:
 
     @app.task
     def mail(name: str) -> None:
-        note("done", name)
+        record("done", name)

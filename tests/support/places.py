@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import importlib
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 from oncekeeper.chaos.harness.worker_processes import WorkerProcesses
-from oncekeeper.node.cluster.directory import open_cluster
+from oncekeeper.node.cluster.directory import create, open_cluster
 from tests.support.cli_shop import oncekeeper
+from tests.support.recorder import write_module
 
 PLACES = [pytest.param(False, id="nodes"), pytest.param(True, id="remote", marks=pytest.mark.nightly)]
 """The values of ``is_remote``."""
@@ -48,14 +52,38 @@ def remote_workers(
 
 
 @contextmanager
-def cluster_up(folder: Path, app: str, *options: str, workers: int = 0) -> Iterator[None]:
-    """Runs a new cluster. If it has remote ``workers``, its nodes have no application."""
+def cluster_up(
+    folder: Path, app: str, *options: str, workers: int = 0, **settings: object
+) -> Iterator[WorkerProcesses]:
+    """Runs a new cluster by `cluster up`. If it has remote ``workers``, its nodes have no application.
+
+    With ``settings`` it has one node."""
+    is_remote = bool(workers) or not app
+    if settings:
+        place = place_settings(app, is_remote)
+        create(folder / "oncekeeper-data", nodes=1, app_dir=folder, settings=ALONE | settings, **place)
+    else:
+        options += place_options(app, is_remote)
     with ExitStack() as stack:
-        oncekeeper(folder, "cluster", "up", *place_options(app, bool(workers)), *options, "--detach")
+        oncekeeper(folder, "cluster", "up", *options, "--detach")
         stack.callback(oncekeeper, folder, "cluster", "down", "--timeout", "5")
-        stack.enter_context(remote_workers(folder, app, workers))
-        yield
+        yield stack.enter_context(remote_workers(folder, app, workers))
 
 
+@contextmanager
+def imported_app(folder: Path, name: str, source: str) -> Iterator[ModuleType]:
+    """Writes an application into the folder, and imports it. It submits to the cluster of that folder."""
+    write_module(folder, name, source)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(folder)
+        patch.setenv("ONCEKEEPER_CLUSTER", str(folder / "oncekeeper-data"))
+        try:
+            yield importlib.import_module(name)
+        finally:
+            sys.modules.pop(name, None)
+
+
+ALONE = {"session_timeout_ms": 20_000}
+"""The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session."""
 SHORT_GRACES = {"grace_ms": 2_000, "grace_ms_max": 2_000}
 """For tests that wait for the tasks of a node or remote worker that stays dead."""

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
-from pathlib import Path
 
 from oncekeeper import App, Found, GiveUp, Retry, current_task
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
 from oncekeeper.chaos.workload.traps import node_pid
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.submits.owned import OwnedTasks
+from tests.support.recorder import checked_by, home, wait_for_file
 
-HOME = Path(os.environ["ONCE_TEST_HOME"])
+HOME = home()
+if os.path.exists(os.environ.get("ONCE_TEST_BROKEN", "")):
+    raise ImportError("the disk with the code is gone")
+
 app = App("real")
 app.queue("apart")
 sink = Sink(HOME / "effects")
@@ -33,8 +35,7 @@ def wait_here(name: str, wait: str, place: str) -> None:
     note = HOME / "caught" / name
     note.with_suffix(".new").write_text(f"{os.getpid()} {node_pid()}")
     note.with_suffix(".new").rename(note)
-    while not (HOME / "released" / name).exists():
-        time.sleep(0.005)
+    wait_for_file(f"released/{name}")
 
 
 def effect(name: str, wait: str = "") -> None:
@@ -44,42 +45,30 @@ def effect(name: str, wait: str = "") -> None:
     wait_here(name, wait, "after")
 
 
-def has_effect() -> bool:
+def has_effect(**_: object) -> bool:
     return sink.has_effect(current_task().id_text)
 
 
-@app.task(on_doubt="check", ttr=600, retries=3, retry_delay=0.05)
+checked = checked_by(has_effect, app, ttr=600, retries=3, retry_delay=0.05)
+
+
+@checked()
 def once(name: str, wait: str = "") -> str:
     effect(name, wait)
     return name
 
 
-@once.check
-def was_once(name: str, wait: str = "") -> bool:
-    return has_effect()
-
-
-@app.task(on_doubt="check", kind="cpu", ttr=600, retries=3, retry_delay=0.05)
+@checked(kind="cpu")
 def reckon(name: str, wait: str = "") -> str:
     effect(name, wait)
     return name
 
 
-@reckon.check
-def was_reckoned(name: str, wait: str = "") -> bool:
-    return has_effect()
-
-
-@app.task(on_doubt="check", ttr=600, retries=3, retry_delay=0.05)
+@checked()
 async def drift(name: str, wait: str = "") -> str:
     await asyncio.sleep(0)
     effect(name, wait)
     return name
-
-
-@drift.check
-def was_drifted(name: str, wait: str = "") -> bool:
-    return has_effect()
 
 
 @app.task(on_doubt="check", ttr=600, retries=3, retry_delay=0.05, keep_result=True)
@@ -126,16 +115,11 @@ def falters(name: str, again_s: float) -> None:
     effect(name, "")
 
 
-@app.task(on_doubt="check", ttr=600)
+@checked()
 def spoilt(name: str) -> None:
     if not (HOME / "released" / "spoilt").exists():
         raise GiveUp("not mended yet")
     effect(name, "")
-
-
-@spoilt.check
-def was_spoilt(name: str) -> bool:
-    return has_effect()
 
 
 @app.task(on_doubt="hold", ttr=600)
@@ -155,11 +139,7 @@ async def careful_async(name: str, wait: str = "") -> None:
 
 if "ONCE_TEST_NEW_APP" in os.environ:
 
-    @app.task(on_doubt="check", ttr=600, retries=3, retry_delay=0.05)
+    @checked()
     def novel(name: str, wait: str = "") -> None:
         """Only the application's next version has it."""
         effect(name, wait)
-
-    @novel.check
-    def was_novel(name: str, wait: str = "") -> bool:
-        return has_effect()

@@ -27,17 +27,15 @@ from oncekeeper.log.embedded.log import open_log
 from oncekeeper.log.port import TaskLog
 from oncekeeper.node.cluster.directory import create
 from tests.support.cli_shop import ask_nodes
-from tests.support.places import SHORT_GRACES, place_settings
+from tests.support.places import ALONE, SHORT_GRACES, place_settings
+from tests.support.programs import ROOT
 
-APP_DIR = Path(__file__).resolve().parents[2]
 SETTINGS: dict[str, object] = {
     "testimony_wait_ms": 1000,
     "cpu_workers": 1,
     "io_workers": 1,
     **SHORT_GRACES,
 }
-# The only node of a cluster has nobody who would take over, so a busy machine need not cost it its session.
-ALONE: dict[str, object] = {"session_timeout_ms": 20_000}
 WORKER = "w1"
 WORKER_OPTIONS = "--cpu-workers", "1", "--async-tasks", "1024"
 POLICIES = dict.fromkeys(("careful", "careful_cpu", "careful_async"), "hold") | {"falters": "rerun"}
@@ -64,26 +62,25 @@ class RealCluster(NodeProcesses):
         data: Path | None = None,
         log_settings: Mapping[str, object] | None = None,
         is_remote: bool = False,
+        coordinate_only: bool = False,
     ) -> None:
         """``data``: the cluster's own directory, if it shall not be in ``folder``. ``is_remote``: the nodes have no
-        application, and one remote worker runs it."""
+        application, and one remote worker runs it. ``coordinate_only``: the same, but the test starts the
+        ``workers``."""
         self.home = folder / "home"
         for each in ("traps", "caught", "released"):
             (self.home / each).mkdir(parents=True)
         cluster = create(
             data or folder / "data",
             nodes=nodes,
-            app_dir=APP_DIR,
+            app_dir=ROOT,
             settings={**SETTINGS, **(ALONE if nodes == 1 else {}), **(settings or {})},
-            **place_settings(app, is_remote, log_settings),
+            **place_settings(app, is_remote or coordinate_only, log_settings),
         )
         super().__init__(cluster, {"ONCE_TEST_HOME": str(self.home), **(env or {})})
         self.nodes = self.names
-        self.workers = (
-            WorkerProcesses(cluster, app, APP_DIR, folder / "workers", self.environment)
-            if is_remote
-            else None
-        )
+        self.is_remote = is_remote
+        self.workers = WorkerProcesses(cluster, app, ROOT, folder / "workers", self.environment)
         self.sink = Effects(self.home / "effects")
         self.history = h.History()
         self.keys: dict[TaskId, str] = {}
@@ -96,14 +93,13 @@ class RealCluster(NodeProcesses):
 
     def close(self) -> None:
         self.stop_watching()
-        if self.workers is not None:
-            self.workers.kill(*self.workers.processes)
+        self.workers.kill(*self.workers.processes)
         super().close()
 
     def start(self, *nodes: str, crash_at: str = "", env: Mapping[str, str] | None = None) -> None:
         for node in nodes or self.nodes:
             self.start_node(node, {"crash_at": crash_at} if crash_at else {}, env)
-        if self.workers is not None and not self.workers.processes:
+        if self.is_remote and not self.workers.processes:
             self.workers.start(WORKER, *WORKER_OPTIONS)
         if self._watcher is None:
             self._watcher = threading.Thread(target=self._watch_positions, daemon=True)
@@ -122,12 +118,12 @@ class RealCluster(NodeProcesses):
 
     def wait_up(self, *nodes: str, seconds: float = 0.0) -> None:
         super().wait_up(*nodes, seconds=seconds)
-        if self.workers is not None:
+        if self.is_remote:
             self.workers.wait_connected()
 
     def handlers_log(self) -> str:
         """Returns the log of the process whose workers run the handlers, in a cluster of one node."""
-        return self.log_text("n1") if self.workers is None else self.workers.log_text(WORKER)
+        return self.workers.log_text(WORKER) if self.is_remote else self.log_text("n1")
 
     def stop(self, *nodes: str, seconds: float = WAIT_S) -> dict[str, int]:
         """Asks these nodes to drain, or all. Returns their exit codes."""

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from oncekeeper.log.plugins import LogAddress, plugin_of
 from oncekeeper.log.port import TaskLog
+from tests.support.postgres import running_postgres
+from tests.support.real_cluster import RealCluster
 from tests.support.served_cluster import ServedCluster
 
 PARTITIONS = 6
@@ -34,3 +38,14 @@ class PostgresCluster(ServedCluster):
             partitions=PARTITIONS,
         )
         return plugin_of(self.url).open(place, create=create)
+
+
+@contextmanager
+def cluster_on(kind: str, folder: Path, **options: Any) -> Iterator[RealCluster]:
+    """Makes a cluster with the log "embedded" or "postgresql". "remote" is embedded, with a remote worker."""
+    if kind == "postgresql":
+        with running_postgres() as port, PostgresCluster(folder, log_url(port), **options) as cluster:
+            yield cluster
+    else:
+        with RealCluster(folder, is_remote={"embedded": False, "remote": True}[kind], **options) as cluster:
+            yield cluster

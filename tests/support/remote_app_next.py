@@ -1,22 +1,11 @@
 """A later version of the application in remote_app.py, with handlers that the first one lacks."""
 
 import asyncio
-import os
-import time
-from pathlib import Path
 
 from oncekeeper import App, current_task
+from tests.support.recorder import home, wait_for_file
 
 app = App("remote")
-
-
-def _is_open(number):
-    return Path(os.environ["REMOTE_APP_HOME"], f"open-{number}").exists()
-
-
-def _wait_for_gate(number):
-    while not _is_open(number):
-        time.sleep(0.02)
 
 
 @app.task(queue="fresh")
@@ -28,16 +17,16 @@ def fresh(number: int) -> int:
 def talks(number: int) -> None:
     print(f"at gate {number}", flush=True)
     current_task().progress(1, 2)
-    _wait_for_gate(number)
+    wait_for_file(f"open-{number}")
 
 
 @app.task(queue="fresh", length="long", ttr="none", on_doubt="skip")
 async def blocks(number: int) -> None:
     """Blocks the event loop, once the gate before its own is open."""
-    while not _is_open(number - 1):
+    while not (home() / f"open-{number - 1}").exists():
         current_task().progress(1, 2)
         await asyncio.sleep(0.02)
-    _wait_for_gate(number)
+    wait_for_file(f"open-{number}")
 
 
 @app.task(queue="fresh", ttr="100ms", on_doubt="skip")

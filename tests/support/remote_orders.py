@@ -5,31 +5,22 @@ from __future__ import annotations
 import os
 import signal
 import time
-from pathlib import Path
 
 from oncekeeper import App, current_task
+from tests.support.recorder import lines, record
 
 app = App("orders")
 
 
-def _file() -> Path:
-    return Path(os.environ["ONCE_TEST_HOME"]) / "effects"
-
-
-def _effect(line: str) -> None:
-    with _file().open("a") as file:
-        file.write(f"{line}\n")
-
-
 @app.task(queue="orders", on_doubt="rerun", keep_result=True)
 def pack(name: str, number: int, attempt: int) -> int:
-    _effect(f"pack {name} {number} of attempt {attempt}")
+    record("effects", f"pack {name} {number} of attempt {attempt}")
     return number * 10
 
 
 @app.task(queue="orders", on_doubt="rerun")
 def bill(name: str) -> None:
-    _effect(f"bill {name} {current_task().after.results(pack)}")
+    record("effects", f"bill {name} {current_task().after.results(pack)}")
 
 
 @app.task(queue="orders", on_doubt="check", retry_delay=0.01)
@@ -47,7 +38,7 @@ def order(name: str, ending: str) -> None:
             finally:
                 os._exit(0)
         os.waitpid(child, 0)
-    _effect(f"order {name}")
+    record("effects", f"order {name}")
     if ending == "dies":
         os.kill(os.getpid(), signal.SIGKILL)
     if ending == "hangs":
@@ -56,4 +47,4 @@ def order(name: str, ending: str) -> None:
 
 @order.check
 def was_ordered(name: str, ending: str) -> bool:
-    return _file().exists() and f"order {name}" in _file().read_text().splitlines()
+    return f"order {name}" in lines("effects")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,11 +16,8 @@ from tests.support.served_cluster import ServedCluster
 
 
 def ends(cluster: ServedCluster) -> dict[int, int]:
-    log = cluster.open_log()
-    try:
+    with closing(cluster.open_log()) as log:
         return log.ends()
-    finally:
-        log.close()
 
 
 def nodes_go_back_and_the_log_does_not(cluster: ServedCluster, folder: Path) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from oncekeeper import App, current_task
 from oncekeeper.chaos.workload.sink import EFFECT, Sink
+from tests.support.recorder import home
 
 app = App("timed")
-sink = Sink(Path(os.environ["ONCE_TEST_HOME"]) / "effects")
+sink = Sink(home() / "effects")
 
 
 @app.task(schedule=os.environ.get("ONCE_TEST_SCHEDULE") or None, on_doubt="check")

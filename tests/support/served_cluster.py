@@ -10,7 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, cast
 
 from oncekeeper.chaos.harness.waiting import eventually
@@ -37,8 +37,7 @@ class ServedCluster(RealCluster):
     def content(self) -> dict[TaskId, bytes]:
         """The body of each task that the log holds now."""
         found: dict[TaskId, bytes] = {}
-        log = self.open_log()
-        try:
+        with closing(self.open_log()) as log:
             for number, end in log.ends().items():
                 at = 0
                 while at < end and (items := log.read(number, at, 10_000, 64 << 20)):
@@ -46,16 +45,11 @@ class ServedCluster(RealCluster):
                         if isinstance(item, Fetched):
                             found |= dict(zip(item.batch.ids, item.batch.bodies, strict=True))
                         at = item.end
-        finally:
-            log.close()
         return found
 
     def committed(self) -> dict[int, int]:
-        log = self.open_log()
-        try:
+        with closing(self.open_log()) as log:
             return log.committed()
-        finally:
-            log.close()
 
     # --- positions ------------------------------------------------------------------------------------------
 

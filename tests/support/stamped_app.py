@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from oncekeeper import current_task
-from tests.support.real_app import HOME, app, effect, has_effect
+from tests.support.real_app import HOME, app, checked, effect
 from tests.support.stamps import add_stamp, boot_ns
 
 __all__ = ["app"]
 
 
-@app.task(on_doubt="check", ttr=600, retries=3, retry_delay=0.05)
+@checked()
 def stamp(name: str) -> None:
     at_ns = boot_ns()
     task = current_task()
     add_stamp(HOME, task.id_text, task.fence, at_ns)
     effect(name)
-
-
-@stamp.check
-def was_stamped(name: str) -> bool:
-    return has_effect()

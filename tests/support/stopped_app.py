@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
 from oncekeeper import App, InDoubt, Retry
-from oncekeeper.chaos.harness.waiting import eventually
+from tests.support.recorder import record, wait_for_file
 
 app = App("stopped", ttr="none")
-home = Path(os.environ["ONCE_TEST_HOME"])
 
 
 @app.task
 def child(name: str) -> None:
-    with (home / f"{name} effects").open("a") as file:
-        file.write("child\n")
+    record(f"{name} effects", "child")
 
 
 @app.task(kind="io", on_doubt="rerun")
 def rerun(name: str) -> None:
-    (home / f"{name} runs").touch()
-    eventually("the node stops", (home / "stops").exists)
+    record(f"{name} runs")
+    wait_for_file("stops")
     child.submit(name).result()
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-
 from oncekeeper import App, current_task
+from tests.support.recorder import record
 
 app = App("urgent", retries=1, retry_delay=0.01)
 
@@ -14,14 +12,9 @@ class Refused(Exception):
     pass
 
 
-def _note(name: str) -> None:
-    with Path(os.environ["ONCE_TEST_HOME"], "order").open("a") as file:
-        file.write(f"{name}\n")
-
-
 @app.task(concurrency=1)
 def note(name: str) -> None:
-    _note(name)
+    record("order", name)
 
 
 @app.task

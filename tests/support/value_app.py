@@ -9,13 +9,13 @@ import asyncio
 import json
 import os
 import time
-from pathlib import Path
 
 from sqlalchemy import create_engine
 
 from oncekeeper import App, GiveUp, current_task
+from tests.support.recorder import checked_by, home, record
 
-HOME = Path(os.environ["ONCE_TEST_HOME"])
+HOME = home()
 RUNS = HOME / "runs.jsonl"
 RULE = HOME / "rule.json"
 AT_ONCE, STARTS, WINDOW_S = 2, 10, 2
@@ -26,8 +26,7 @@ app = App("bank", cluster=os.environ.get("ONCE_TEST_CLUSTER"), outbox=engine, tt
 
 
 def note(what: str, name: str) -> None:
-    with RUNS.open("ab", buffering=0) as file:
-        file.write(json.dumps([what, name, time.time()]).encode() + b"\n")
+    record(RUNS, json.dumps([what, name, time.time()]))
 
 
 def work(value: str, name: str, mishap: str, seconds: float = 0.002) -> None:
@@ -50,13 +49,7 @@ def has_effect(value: str, name: str, mishap: str = "") -> bool:
     return f'["effect", "{name}",'.encode() in RUNS.read_bytes()
 
 
-def checked(**options):
-    def declare(function):
-        task = app.task(on_doubt="check", retries=20, retry_delay_max=0.2, **options)(function)
-        task.check(has_effect)
-        return task
-
-    return declare
+checked = checked_by(has_effect, app, retries=20, retry_delay_max=0.2)
 
 
 @checked(per="value", ordered=True)

@@ -61,8 +61,7 @@ def test_all_rules_hold_for_all_ways_of_submitting_while_nodes_come_and_go(stage
                 stage.owners()
                 stage.progress(60)
             stage.progress(60)
-        if cluster.workers is not None:
-            cluster.workers.kill(*cluster.workers.processes)
+        cluster.workers.kill(*cluster.workers.processes)
         with stage.without("kill", *cluster.nodes):
             pass
         stage.progress(60)
@@ -191,14 +190,13 @@ def test_new_code_changes_the_rule_of_a_backlog(stage: Stage, old: str, new: str
 
     def deploy(rule: str, *groups: tuple[str, ...]) -> None:
         (stage.home / "rule.json").write_text(json.dumps(RULES[rule]))
-        if cluster.workers is not None:
-            cluster.workers.stop(*cluster.workers.processes)
-        for nodes in groups if cluster.workers is None else ():
-            with stage.without("stop", *nodes):
-                pass
-        if cluster.workers is not None:
+        if cluster.is_remote:
+            cluster.workers.stop(WORKER)
             cluster.workers.start(WORKER, *WORKER_OPTIONS)
             cluster.wait_up()
+        for nodes in () if cluster.is_remote else groups:
+            with stage.without("stop", *nodes):
+                pass
 
     deploy(old, cluster.nodes)
     if old == "none":

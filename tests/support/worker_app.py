@@ -24,19 +24,13 @@ from oncekeeper.errors import AlreadyExecuted, CommitUnknown, SecondTransaction,
 from oncekeeper.worker.frames import ReportFrame, encode
 from oncekeeper.worker.messages import Ended, Part, Report
 from tests.support.hostile_deeds import ASYNC_DEEDS
+from tests.support.recorder import lines, record
 
 app = App("bad")
 if "ONCE_TEST_UVLOOP" in os.environ:
     asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
 leaked: list[bytes] = []
 sockets: list[socket.socket] = []
-
-
-def record(path: str, what: str) -> None:
-    """The effect, outside of the system: one line, appended at once."""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    os.write(fd, f"{what}\n".encode())
-    os.close(fd)
 
 
 def descriptors() -> list[int]:
@@ -234,12 +228,9 @@ def which() -> tuple[str, int, int]:
 def meet(path: str, others: int) -> int:
     """Returns only if ``others`` tasks run at the same time."""
     record(path, "here")
-    while True:
-        with open(path) as file:
-            seen = len(file.readlines())
-        if seen >= others:
-            return seen
+    while (seen := len(lines(path))) < others:
         time.sleep(0.005)
+    return seen
 
 
 @app.task(kind="io", ttr=60)
@@ -333,12 +324,9 @@ def nap(path: str, pause_s: float) -> str:
 @app.task(kind="io")
 async def meet_async(path: str, others: int) -> int:
     record(path, "here")
-    while True:
-        with open(path) as file:
-            seen = len(file.readlines())
-        if seen >= others:
-            return seen
+    while (seen := len(lines(path))) < others:
         await asyncio.sleep(0.005)
+    return seen
 
 
 @app.task(kind="io", ttr=0.3)

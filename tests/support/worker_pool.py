@@ -24,10 +24,6 @@ def body(**arguments: object) -> bytes:
     return json.dumps(arguments).encode()
 
 
-def lines(path: Path) -> list[str]:
-    return path.read_text().splitlines() if path.exists() else []
-
-
 def is_running(pid: int) -> bool:
     """Whether a process is there and not a zombie."""
     try:

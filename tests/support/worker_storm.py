@@ -9,8 +9,8 @@ import time
 from functools import partial
 
 from tests.support.balancer import balancer
-from tests.support.faulted_cluster import CHILDREN_FROM, faulted_cluster
 from tests.support.hosts import Hosts
+from tests.support.remote_cluster import CHILDREN_FROM, remote_cluster
 
 HOSTS = range(11, 17)
 ROUNDS, ROUND_S, STEP_S = 6, 10, 0.25
@@ -57,20 +57,19 @@ class Storm:
         while time.monotonic() < over_s:
             for handler, count in EACH_STEP.items():
                 some = range(len(self.numbers), len(self.numbers) + count)
-                self.cluster.nodes.client.submit_many(f"faulted.{handler}", [{"number": n} for n in some])
+                self.cluster.nodes.client.submit_many(f"remote.{handler}", [{"number": n} for n in some])
                 self.numbers += some
             time.sleep(STEP_S)
             self.heal(time.monotonic())
 
 
 def nothing_is_lost_and_nothing_takes_effect_twice(folder, log_settings):
-    with faulted_cluster(folder, log_settings=log_settings) as cluster, Hosts(folder) as hosts:
+    with remote_cluster(folder, log_settings=log_settings) as cluster, Hosts(folder) as hosts:
         for host in (1, *HOSTS):
             hosts.add(host)
         at = {"host": "10.0.0.1", "namespace": hosts.space(1)}
         with balancer(cluster.nodes.cluster, folder / "lb", ends_tls=True, **at) as address:
             storm = Storm(cluster, hosts, address)
-            cluster.start_nodes()
             for host in HOSTS:
                 storm.start_worker(host)
             cluster.workers.wait_connected()
@@ -86,7 +85,7 @@ def nothing_is_lost_and_nothing_takes_effect_twice(folder, log_settings):
             cluster.all_once(everything)
             counts = cluster.nodes.status()["tasks"]
             assert (counts["dead"], counts["suspect"]) == (0, 0)
-            assert set(cluster.workers.stop(*cluster.workers.processes)) == {0}
+            cluster.stop_workers()
 
     attempts = {
         kind: {(each.number, each.fence) for each in cluster.events() if each.kind == kind}
