@@ -180,7 +180,7 @@ class LocalNodeApi:
 
     def flow(self) -> FlowStatus:
         node = self._node
-        lanes = node.coordinator.scheduling.lanes
+        lanes = node.coordinator.lanes
         times = {name: lanes.learned.explained(name) for name in self.handlers}
         return FlowStatus(dict(node.parts.slots), lanes.by_queue(), times)
 
