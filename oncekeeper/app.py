@@ -34,8 +34,8 @@ from oncekeeper.handle import Handle
 from oncekeeper.handlers import Answer, Defaults, Handler, TaskOptions, is_async
 from oncekeeper.host.libraries import require
 from oncekeeper.letters import ON_CANCELLED, ON_DEAD, ON_HELD, Letter
-from oncekeeper.message.envelope import check_key, check_options
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.validation import check_key, check_options
 from oncekeeper.submits.options import Options, SubmitOptions, check_queue, checked
 from oncekeeper.submits.together import Together
 from oncekeeper.submitter import Submitter

@@ -51,11 +51,8 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.message.envelope import (
-    AFTER_MAX,
-    SMALL_BODY_BYTES,
-    SUBMITTED_BY_CHARS_MAX,
-    TaskBatch,
+from oncekeeper.message.envelope import AFTER_MAX, SMALL_BODY_BYTES, SUBMITTED_BY_CHARS_MAX, TaskBatch
+from oncekeeper.message.validation import (
     check_after,
     check_bodies,
     check_key,

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, cast
 
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, in_order, parts_of
 from oncekeeper.errors import InvalidTask, NoCluster, ResultLost
-from oncekeeper.message.envelope import check_number_after
 from oncekeeper.message.flows import with_flows
+from oncekeeper.message.validation import check_number_after
 from oncekeeper.submits.owned import owned_here
 from oncekeeper.text import hints
 

@@ -19,7 +19,8 @@ from oncekeeper.errors import (
 )
 from oncekeeper.handle import Handle, Handles
 from oncekeeper.handlers import Handler
-from oncekeeper.message.envelope import TaskBatch, check_key
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.validation import check_key
 from oncekeeper.submits.options import ONE_KEY, Options
 from oncekeeper.submits.unique import takes_first_id
 from oncekeeper.tracing import trace_context

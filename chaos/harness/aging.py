@@ -16,8 +16,9 @@ import msgspec
 from oncekeeper.dedup.ids import KEY_BYTES, Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.plugins import open_place
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.cluster.config import load_config
 from oncekeeper.node.cluster.directory import ClusterDirectory
 from oncekeeper.node.cluster.settings import DAY_MS

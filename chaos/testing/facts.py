@@ -10,8 +10,9 @@ from oncekeeper.errors import UnknownTask
 from oncekeeper.handle import Handle
 from oncekeeper.log.children import Children, children_of
 from oncekeeper.log.delay_port import has_no_time
-from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.message.flows import after_texts
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState, FlowWalk, before_as_walked
 from oncekeeper.node.coordinator.waiting.dependents import look_before
 from oncekeeper.node.coordinator.waiting.flows import flow_of

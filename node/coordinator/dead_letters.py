@@ -14,7 +14,8 @@ from oncekeeper.dedup.ids import Ids, id_text, keyed_id
 from oncekeeper.letters import ON_DEAD, ON_HELD
 from oncekeeper.log.delay_port import enqueued
 from oncekeeper.log.port import Fetched, ParkedTask, Undecodable
-from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch, encode_task
+from oncekeeper.message.envelope import BODY_BYTES_MAX, TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.settlements import Closing
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice

@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from oncekeeper.connection.discovery import ROLES
 from oncekeeper.log import remote_calls
-from oncekeeper.message.envelope import WireMessage
+from oncekeeper.message.wire import WireMessage
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.http import (
     access,

@@ -19,17 +19,11 @@ from oncekeeper.dedup.ids import id_text, parse_id
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import KeyedLog
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import (
-    ENQUEUED,
-    THENS,
-    Message,
-    WireMessage,
-    check_nesting,
-    check_options_size,
-    validate_message,
-)
+from oncekeeper.message.envelope import ENQUEUED, THENS, Message
 from oncekeeper.message.parent_names import names_cluster, parent_text
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
+from oncekeeper.message.validation import check_nesting
+from oncekeeper.message.wire import WireMessage, check_options_size, validate_message
 from oncekeeper.node.api import ApiError, NodeApi
 from oncekeeper.node.http.requests import (
     BLOCKS,

@@ -40,8 +40,9 @@ from oncekeeper.log.port import (
     UnknownAppend,
     Unsent,
 )
-from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import parents_in
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import OutcomeUnknown, Unavailable
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.leader.key_keeper import results_kept_ms

@@ -28,7 +28,8 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, ids_of
 from oncekeeper.encryption.keyring import KeyMissing
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import LOADED_AT_ONCE, PAGE_BYTES, ParkedTask, TaskLog
-from oncekeeper.message.envelope import ENQUEUED, TaskBatch, decode_task
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.ledger import Ledger
 

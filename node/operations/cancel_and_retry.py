@@ -32,8 +32,9 @@ from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.letters import ON_CANCELLED
 from oncekeeper.log.delay_port import LogPosition
 from oncekeeper.log.port import ParkedTask, ScannedLog, TaskLog, UnknownAppend, Unsent
-from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.api import (
     ApiError,
     LedgerAndLog,

@@ -15,8 +15,9 @@ from oncekeeper import schedules
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.encryption.keyring import KeyMissing, keys_in
 from oncekeeper.errors import InvalidSchedule, InvalidTask
-from oncekeeper.message.envelope import Message, check_body, check_options
+from oncekeeper.message.envelope import Message
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.validation import check_body, check_options
 from oncekeeper.node.api import ApiError, NodeApi, fresh
 from oncekeeper.node.operations.cancel_and_retry import propose_one
 from oncekeeper.node.operations.ledger_version import await_version

@@ -37,19 +37,11 @@ from oncekeeper.log.port import (
 )
 from oncekeeper.log.remote_calls import LogAnswer, LogCall
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import (
-    ENQUEUED,
-    SMALL_BODY_BYTES,
-    SUBMITTED_BY_CHARS_MAX,
-    TaskBatch,
-    check_bodies,
-    check_key,
-    check_options,
-    check_traceparent,
-)
+from oncekeeper.message.envelope import ENQUEUED, SMALL_BODY_BYTES, SUBMITTED_BY_CHARS_MAX, TaskBatch
 from oncekeeper.message.parent_names import parent_text
 from oncekeeper.message.rows import decode_batch
 from oncekeeper.message.times import DUE_MS_MAX, DUE_RULE, wall_ms
+from oncekeeper.message.validation import check_bodies, check_key, check_options, check_traceparent
 from oncekeeper.node.api import BARRIER_MS, ApiError, NodeApi
 from oncekeeper.node.operations.shared_calls import SharedCalls
 from oncekeeper.node.operations.submit import first_that_is

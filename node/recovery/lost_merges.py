@@ -22,9 +22,10 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.log.children import children_of
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, enqueued, fetch_page, has_no_time
 from oncekeeper.log.port import PAGE_BYTES, Fetched, Item, ParkedTask, TaskLog
-from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import parents_in
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.coordinator.base.flow_walk import FlowTasks
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.raft.ledger.commands import Outcome

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import decode_task
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.message.wire import decode_task
 from oncekeeper.raft.ledger.commands import Admit
 
 

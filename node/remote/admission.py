@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from oncekeeper.declarations.limits import whole
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE
-from oncekeeper.message.envelope import PRIORITY_MAX, check_options
+from oncekeeper.message.envelope import PRIORITY_MAX
+from oncekeeper.message.validation import check_options
 from oncekeeper.node.remote.catalog import decode_handlers, encode_code
 from oncekeeper.node.views.task.served_queues import unknown_queue
 from oncekeeper.raft.ledger.commands import Enlist

@@ -42,7 +42,8 @@ from oncekeeper.conversion.values import (
 from oncekeeper.conversion.zones import lost_zone, may_have_times, zones_in
 from oncekeeper.errors import InvalidHandler, InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import BODY_BYTES_MAX, check_body
+from oncekeeper.message.envelope import BODY_BYTES_MAX
+from oncekeeper.message.validation import check_body
 
 __all__ = ["Arguments", "Signature", "encode_json"]
 

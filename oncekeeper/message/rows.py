@@ -1,6 +1,6 @@
 """A batch of tasks as one JSON object: the form of a row in a log.
 
-It has the fields of a task message (envelope.py), but ``bodies`` instead of ``body``. The ids are given by ``id``
+It has the fields of a task message (wire.py), but ``bodies`` instead of ``body``. The ids are given by ``id``
 and ``count`` if they are consecutive numbers, or by ``ids`` if they are keys.
 """
 
@@ -18,22 +18,10 @@ from oncekeeper.dedup.ids import (
 )
 from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import (
-    EPOCH,
-    MS,
-    TIME_MS_MAX,
-    TaskBatch,
-    WireHeader,
-    check_after,
-    check_bodies,
-    check_then,
-    check_version,
-    ids_after,
-    parse_time,
-    split_by,
-    wire_header,
-)
+from oncekeeper.message.envelope import EPOCH, MS, TIME_MS_MAX, TaskBatch, parse_time
 from oncekeeper.message.nesting import split_objects
+from oncekeeper.message.validation import check_after, check_bodies, check_per, check_then
+from oncekeeper.message.wire import WireHeader, check_version, ids_after, split_by, wire_header
 
 
 class _Row(WireHeader, kw_only=True):
@@ -203,7 +191,7 @@ def _batch(row: WireHeader, bodies: tuple[bytes, ...]) -> TaskBatch:
         submitted_by=submitted_by,
         tracestate=tracestate,
         priority=priority,
-        per=per,
+        per=check_per(row.per) if row.per else per,
         after=ids_after(row.after),
         if_fails=check_after(row.if_fails, bool(row.after)),
     )

@@ -17,9 +17,10 @@ from oncekeeper.dedup.ids import NO_IDS, Ids, id_text, keyed_id
 from oncekeeper.dedup.value_rules import parse_rule, rule_in_force
 from oncekeeper.errors import InvalidTask, KeyConflict
 from oncekeeper.message.decoding_errors import UNDECODABLE, explain
-from oncekeeper.message.envelope import THENS, TIME_MS_MAX, TaskBatch, check_number_after, check_traceparent
+from oncekeeper.message.envelope import THENS, TIME_MS_MAX, TaskBatch
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.rows import decode_batch, encode_batch
+from oncekeeper.message.validation import check_number_after, check_traceparent
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.submits.owned import Submit, SubmitRoute
 from oncekeeper.submits.parent import as_child, moving_rows

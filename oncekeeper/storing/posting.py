@@ -10,7 +10,8 @@ from typing import Any
 from oncekeeper.connection.proxies import is_over_limit
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import ClusterUnreachable, InvalidTask, KeyConflict, Refused, UnknownSubmit
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.text.hints import IS_NEW
 
 POST_TASKS = 2000

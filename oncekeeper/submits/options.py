@@ -14,8 +14,8 @@ from oncekeeper.dedup.ids import NO_IDS, Ids
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.errors import InvalidTask, NoCluster
 from oncekeeper.handle import Before, cluster_id_of, ids_before
-from oncekeeper.message.envelope import check_after, check_priority
 from oncekeeper.message.times import Delay, Duration, check_chosen, delay_ms, due_ms, duration_ms, wall_ms
+from oncekeeper.message.validation import check_after, check_priority
 from oncekeeper.text.hints import either
 from oncekeeper.text.units import NO_LIMIT
 

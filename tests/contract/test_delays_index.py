@@ -28,7 +28,8 @@ from oncekeeper.log.kafka.delay_index import (
     IndexUnusable,
 )
 from oncekeeper.log.port import Fetched, Undecodable
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 
 ROOT = Path(__file__).parents[2]
 NOW_MS = 1_800_000_000_000

@@ -10,7 +10,8 @@ import pytest
 from oncekeeper.dedup.ids import Ids, id_text, ids_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.dead_letters import id_of_entry
 from oncekeeper.node.coordinator.waiting.dependents import look_before

@@ -17,8 +17,8 @@ from aiohttp.test_utils import RawTestServer
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import RUN, Deferral, when_admitted, when_executed, when_resumed
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import encode_task
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus, PeerAnswer, PeerUnreachable
 from oncekeeper.node.history.model import Attempt, Ending, TaskFilter
 from oncekeeper.node.history.store import HistoryStore

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import encode_task
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.history.model import Attempt, CauseHour, Ending
 from oncekeeper.node.views.search.failures import HOUR_MS, DeadOfCause, LocalCauses
 from oncekeeper.raft.ledger.commands import Result

@@ -11,7 +11,8 @@ import pytest
 from oncekeeper.dedup.ids import id_text, keyed_id
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.log.sifting import has_needles
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.views.search import search_scan, search_text
 from oncekeeper.node.views.search.search_terms import Terms

@@ -17,8 +17,9 @@ import pytest
 from oncekeeper.connection.discovery import ROLES, role_token
 from oncekeeper.dedup.ids import Ids, TaskId, id_text, keyed_id, parse_id
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.history.model import Attempt, Ending
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.raft.ledger.commands import RaiseVersion, Result

@@ -10,7 +10,7 @@ import pytest
 from oncekeeper.context import TaskProgress
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
-from oncekeeper.message.envelope import encode_task
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.api import PartitionStatus
 from oncekeeper.raft.ledger.commands import (
     AllocateIds,

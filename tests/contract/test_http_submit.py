@@ -12,7 +12,7 @@ import pytest
 from oncekeeper.dedup.ids import id_text, ids_of, keyed_id, parse_id
 from oncekeeper.log.children import children_of
 from oncekeeper.log.port import ParkedTask, UnknownAppend, Unsent
-from oncekeeper.message.envelope import WireMessage
+from oncekeeper.message.wire import WireMessage
 from oncekeeper.node.http.requests import BODY_BYTES_MAX, PLAIN_BYTES_MAX
 from oncekeeper.node.http.submit import TASKS_MAX
 from oncekeeper.node.http.submit_rounds import SMALL_BYTES
@@ -137,7 +137,7 @@ async def test_a_task_that_names_no_queue_goes_to_its_handlers_own(node: FakeNod
     (TASK | {"queue": "a b"}, "queue", "must match"),
     (TASK | {"due": "tomorrow"}, "due", "ISO 8601"),
     (TASK | {"traceparent": "x"}, "traceparent", "W3C"),
-    (TASK | {"v": 5}, "v", "understands 1"),
+    (TASK | {"v": 6}, "v", "understands 1"),
     (TASK | {"after": ["99999"]}, "after", "99999 was never given out"),
     (TASK | {"after": ["k" + "1" * 32]}, "after", "is no task"),
     (TASK | {"if_fails": "run"}, "if_fails", "needs after"),

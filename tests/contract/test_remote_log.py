@@ -26,8 +26,9 @@ from oncekeeper.log.generation import RESTORE_MARK
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.plugins import LogAddress, open_place
 from oncekeeper.log.port import ParkedTask, TaskResult, TooLarge, UnknownAppend, Unsent
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.rows import encode_batch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.http.requests import HEALTH
 from oncekeeper.node.http.routes import ROUTES
 from oncekeeper.node.operations import worker_log

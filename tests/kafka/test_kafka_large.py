@@ -11,7 +11,8 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.log.generation import Generation
 from oncekeeper.log.kafka.log import open_kafka
 from oncekeeper.log.port import ParkedTask, TaskResult, TooLarge, Unsent
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from tests.support.kafka_broker import delete_topics, limit_messages
 from tests.support.large_app import APP, send_in_all_ways
 from tests.support.real_kafka import KafkaCluster

@@ -6,7 +6,7 @@ import pytest
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.log.delay_port import LogPosition, enqueued
-from oncekeeper.message.envelope import decode_task
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store, due_by_message, is_kept

@@ -20,7 +20,8 @@ from oncekeeper.log.kafka.group import Group
 from oncekeeper.log.kafka.names import Names
 from oncekeeper.log.kafka.records import TIMED_FROM_MS, items, messages
 from oncekeeper.log.port import Fetched, Gap, Item, Undecodable
-from oncekeeper.message.envelope import TaskBatch, encode_task, header_of, validate_message
+from oncekeeper.message.envelope import TaskBatch, header_of
+from oncekeeper.message.wire import encode_task, validate_message
 from tests.support.key_files import ONE, TWO, PromptRing, write_keys
 from tests.support.log_suite import ids_in, run
 

@@ -23,15 +23,10 @@ import msgspec
 from google_crc32c import value as crc32c
 
 from oncekeeper.dedup.ids import Ids
-from oncekeeper.message.envelope import (
-    InvalidTask,
-    TaskBatch,
-    batches_of,
-    decode_task,
-    encode_task,
-    validate_message,
-)
+from oncekeeper.errors import InvalidTask
+from oncekeeper.message.envelope import TaskBatch, batches_of
 from oncekeeper.message.rows import decode_batch, encode_batch
+from oncekeeper.message.wire import decode_task, encode_task, validate_message
 from oncekeeper.node.api import ApiError
 from oncekeeper.node.http.requests import read_body
 from oncekeeper.node.http.submit import IdsBody, Origin, read_messages

@@ -135,6 +135,7 @@ PURE_NEIGHBOURS = {
     "oncekeeper.worker.causes",
     "oncekeeper.message.decoding_errors",
     "oncekeeper.message.envelope",
+    "oncekeeper.message.wire",
     "oncekeeper.errors",
     "oncekeeper.letters",
     "oncekeeper.declarations.limits",

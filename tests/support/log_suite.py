@@ -30,8 +30,9 @@ from oncekeeper.log.port import (
     TaskResult,
 )
 from oncekeeper.log.sifting import has_needles, sift
-from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch, encode_task
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.value_keys import partition_of_value, value_keys
+from oncekeeper.message.wire import encode_task
 
 NOW_MS = 1_800_000_000_000
 

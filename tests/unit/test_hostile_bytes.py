@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from oncekeeper.dedup.ids import Ids
+from oncekeeper.errors import InvalidTask
 from oncekeeper.message.decoding_errors import explain
-from oncekeeper.message.envelope import InvalidTask, validate_message
+from oncekeeper.message.wire import validate_message
 from oncekeeper.node.pools.evidence import Manifest, weigh
 from oncekeeper.raft.ledger.codec import CodecError, seal_snapshot
 from oncekeeper.raft.ledger.ledger import Ledger

@@ -23,8 +23,8 @@ import msgspec
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask
-from oncekeeper.message.envelope import decode_task
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import ApiError, NodeApi, faults_of
 from oncekeeper.node.history.model import NoCursor
 from oncekeeper.node.views.search.search_arguments import add_arguments

@@ -12,7 +12,8 @@ from functools import partial
 from oncekeeper.dedup.ids import TaskId, ids_of, parse_id
 from oncekeeper.errors import InvalidTask, LogUnusable
 from oncekeeper.log.port import Fetched, KeyedLog, TaskLog
-from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.views.search.search_scan import Scan, ScanCursor
 from oncekeeper.node.views.search.wanted_tasks import TaskRow

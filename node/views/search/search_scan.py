@@ -24,7 +24,8 @@ from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, fetch_page
 from oncekeeper.log.port import Fetched, KeyedLog, ParkedTask, TaskLog
 from oncekeeper.log.sifting import Needles, has_needles, sift
-from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import LedgerAndLog
 from oncekeeper.node.history.model import NoCursor
 from oncekeeper.node.views.task.delayed_tasks import CURSOR, DelayedCursor, parse_cursor

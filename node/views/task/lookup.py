@@ -17,9 +17,10 @@ from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.errors import InvalidTask
 from oncekeeper.log.delay_port import has_no_time
 from oncekeeper.log.port import LOADED_AT_ONCE, KeyedLog, Located, ParkedTask, TaskLog
-from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts
 from oncekeeper.message.times import wall_ms
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.api import ApiError, NodeApi, ask_all, faults_of, fresh
 from oncekeeper.node.coordinator.base.slices import is_delayed
 from oncekeeper.node.coordinator.claimer import EXPIRED

@@ -34,7 +34,7 @@ from oncekeeper.log.kafka.sender import Sender
 from oncekeeper.log.kafka.topic_rules import Topic, index_is_too_old
 from oncekeeper.log.port import PAGE_BYTES, ParkedTask, Unsent
 from oncekeeper.log.sealed_parking import open_parked, seal_parked, show_parked
-from oncekeeper.message.envelope import decode_task
+from oncekeeper.message.wire import decode_task
 from oncekeeper.text.cutting import cut_bytes
 
 T = TypeVar("T")

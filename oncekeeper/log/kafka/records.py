@@ -33,10 +33,9 @@ from oncekeeper.message.envelope import (
     Message,
     TaskBatch,
     batch_of,
-    encode_header,
     header_of,
-    validate_message,
 )
+from oncekeeper.message.wire import encode_header, validate_message
 
 _ID = b',"id":"'
 _BODY = b'","body":'

@@ -56,8 +56,9 @@ from oncekeeper.log.sifting import Needles, Sifted, has_needles
 from oncekeeper.log.tables.delays import TableDelays
 from oncekeeper.log.tables.first_copies import KEYS, FirstCopies, has_repeats, without_copies
 from oncekeeper.log.tables.retention import Retention
-from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch, decode_task, encode_task
+from oncekeeper.message.envelope import BATCH_TASKS_MAX, TaskBatch
 from oncekeeper.message.rows import decode_row, decode_single, encode_parts
+from oncekeeper.message.wire import decode_task, encode_task
 
 PARTITIONS_MAX = 4096
 _HEADS = 5000  # rows that ``heads`` reads at once

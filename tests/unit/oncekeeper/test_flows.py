@@ -13,9 +13,10 @@ from oncekeeper import App, Handle, InvalidTask, current_task
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.log import children
-from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import after_texts, parents_in, parse_after
 from oncekeeper.message.rows import decode_batch, encode_batch
+from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.submits import owned_records
 
 

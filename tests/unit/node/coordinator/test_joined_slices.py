@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
-from oncekeeper.message.envelope import TaskBatch, decode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import decode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 from oncekeeper.node.coordinator.dead_letters import notices

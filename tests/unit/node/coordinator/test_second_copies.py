@@ -10,7 +10,8 @@ from oncekeeper import App
 from oncekeeper.chaos.testing import InMemoryCluster
 from oncekeeper.dedup.ids import Ids, TaskId, ids_of, keyed_id
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.leader.task_requeuer import append_again
 from oncekeeper.node.operations.reschedule import Rescheduled

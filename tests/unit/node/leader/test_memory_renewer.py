@@ -12,8 +12,9 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of, united
 from oncekeeper.log.children import child_of, children_of, links_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskResult
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.leader.memory_renewer import MemoryRenewer
 from oncekeeper.raft.ledger.commands import Cancel, Claim, Command, Join, Outcome, PutQueue, Renew
 from oncekeeper.raft.ledger.ledger import Ledger

@@ -8,8 +8,8 @@ import random
 import msgspec
 import pytest
 
-from oncekeeper.message.envelope import decode_task, encode_task
 from oncekeeper.message.rows import decode_batch, encode_batch
+from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.leader.schedule_firer import (
     BACKLOG_MAX,
     UNTRIED_MAX,

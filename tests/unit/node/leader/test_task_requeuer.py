@@ -12,7 +12,8 @@ import pytest
 from oncekeeper.dedup.ids import ids_of
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import ParkedTask, TaskLog
-from oncekeeper.message.envelope import TaskBatch, encode_task
+from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.wire import encode_task
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.leader.task_requeuer import TaskRequeuer
 from oncekeeper.raft.ledger.ledger import Ledger, LedgerSettings, TaskState

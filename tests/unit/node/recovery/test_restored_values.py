@@ -12,9 +12,10 @@ from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
 from oncekeeper.log.port import ParkedTask
-from oncekeeper.message.envelope import TaskBatch, decode_task, encode_task
+from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.message.flows import with_flows
 from oncekeeper.message.value_keys import value_keys
+from oncekeeper.message.wire import decode_task, encode_task
 from oncekeeper.node.recovery.recovery import Recovery
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Claim, Leave, Outcome, Result, Rule, Verdict
 from oncekeeper.raft.ledger.versions import NEWEST

@@ -26,18 +26,9 @@ from oncekeeper.dedup.ids import (
     run_texts,
 )
 from oncekeeper.errors import InvalidTask
-from oncekeeper.message.envelope import (
-    BODY_BYTES_MAX,
-    TTR_MS_MAX,
-    Message,
-    TaskBatch,
-    batch_of,
-    batches_of,
-    decode_task,
-    encode_task,
-    validate_message,
-)
+from oncekeeper.message.envelope import BODY_BYTES_MAX, TTR_MS_MAX, Message, TaskBatch, batch_of, batches_of
 from oncekeeper.message.rows import decode_batch, decode_single, encode_batch
+from oncekeeper.message.wire import decode_task, encode_task, validate_message
 
 SCHEMA = json.loads((Path(oncekeeper.__file__).parent / "task.schema.json").read_text())
 TRACE = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
@@ -165,7 +156,8 @@ def test_a_key_makes_the_id() -> None:
 
 
 BAD: list[tuple[dict[str, Any], str, str]] = [
-    ({"v": 5}, "v", "understands 1 to 4, not 5"),
+    ({"v": 6}, "v", "understands 1 to 5, not 6"),
+    ({"per": 7}, "per", "expected str"),
     ({"priority": 101}, "priority", "from -100 to 100, not 101"),
     ({"priority": "high"}, "priority", "expected int"),
     ({"after": ["x"]}, "after", "must be decimal digits"),
@@ -364,6 +356,18 @@ def test_a_text_that_is_no_priority_stays_in_submitted_by(text: str) -> None:
     by = f"me\tpriority={text}"
     message = validate_message(json.dumps(GOOD | {"submitted_by": by}).encode())
     assert (message.submitted_by, message.priority) == (by, None)
+
+
+def test_the_field_per_goes_before_the_text_and_is_written_as_every_release_reads_it() -> None:
+    header = {"v": 5, "queue": "q", "handler": "h", "id": "7", "per": "a concurrency=2"}
+    header["submitted_by"] = "me\tper=b concurrency=9"
+    task = decode_task(json.dumps(header | {"body": {}}).encode())
+    assert decode_batch(json.dumps(header | {"count": 1, "bodies": [{}]}).encode()) == task
+    for written in map(json.loads, (encode_task(task), encode_batch(task))):
+        assert (written["v"], written["submitted_by"]) == (1, "me\tper=a concurrency=2")
+        assert "per" not in written
+    with pytest.raises(InvalidTask, match="per: must be the rule of a handler"):
+        validate_message(raw(GOOD | {"per": "a b=c"}))
 
 
 def test_the_field_priority_goes_before_the_text() -> None:
