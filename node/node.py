@@ -135,7 +135,6 @@ class Node:
                 grace_ms=config.grace_ms,
                 grace_ms_max=config.grace_ms_max,
                 began_alone=len(config.peers) == 1,
-                delays=True,
                 served=config.served_queues,
                 tells_errors=not config.encryption_keys,
             ),

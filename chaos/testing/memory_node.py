@@ -62,7 +62,7 @@ class MemoryNode(CoordinatorDriver[MemoryWorld]):
         incarnation: int,
         marks: Marks,
     ) -> None:
-        super().__init__(world, CoordinatorSettings(node=name, delays=True), incarnation)
+        super().__init__(world, CoordinatorSettings(node=name), incarnation)
         self.marks = marks
         self.lapses_ms: int | None = None
         """When its session lapses; None while it lives."""

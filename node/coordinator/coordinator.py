@@ -189,9 +189,8 @@ class Coordinator:
         times += self._claimer.looks_ms()
         if state.session:
             times.append(state.suspects.next_look_ms())
-        if state.delays is not None:
-            times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
-            times.append(state.dependents.next_look_ms())
+        times.append(state.delays.next_look_ms(state.now_ms, state.wall_ms))
+        times.append(state.dependents.next_look_ms())
         times.append(state.holders.next_look_ms())
         if state.lines:
             times.append(state.line_loads.next_look_ms())
@@ -213,7 +212,7 @@ class Coordinator:
 
     def delayed_drops(self) -> list[LogPosition]:
         """Returns the rows that the store of delayed tasks may delete, as found since the last call."""
-        return self._state.delays.drops() if self._state.delays is not None else []
+        return self._state.delays.drops()
 
     # --- what people see ----------------------------------------------------------------------------------------
 
@@ -228,7 +227,7 @@ class Coordinator:
     @property
     def idle(self) -> bool:
         """Whether no task of this node is running, being settled or being stored."""
-        writing = self._state.delays is not None and self._state.delays.is_writing
+        writing = self._state.delays.is_writing
         writing = writing or self._state.forwarding.tasks > 0
         return not (
             self._state.working
@@ -289,7 +288,7 @@ class Coordinator:
         yield from (piece for piece, _ in self._state.partitions.waiting())
         yield from self.lanes.waiting()
         yield from self._state.suspects.pieces()
-        yield from self._state.delays.on_their_way() if self._state.delays is not None else ()
+        yield from self._state.delays.on_their_way()
         yield from self._state.closings.pieces()
         for ticket in self._claimer.tickets.values():
             yield from ticket.pieces()
@@ -316,8 +315,6 @@ class Coordinator:
             *self._state.copies.pieces(),
         )
         doubted, in_lines = self._state.suspects.pieces(), self._state.lines.tasks_by_partition()
-        if self._state.delays is None:
-            return self._state.partitions.views(ready, (), doubted, {}, in_lines)
         kept, in_hand = self._state.delays.on_their_way(), self._state.delays.in_hand()
         further = in_lines + Counter(self._state.delays.left.tasks)
         views = self._state.partitions.views(ready, kept, doubted, in_hand, further)

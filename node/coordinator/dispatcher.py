@@ -259,7 +259,7 @@ class Dispatcher:
             self.settled_tasks += piece.count
             self._intake.settled(piece)
         elif span.outcome is Outcome.SETTLED and closing.result is Result.RETRY:
-            if self._state.delays is not None and is_far_retry(closing.delay_ms):
+            if is_far_retry(closing.delay_ms):
                 self._state.delays.hand_on(piece, self._state.wall_ms + closing.delay_ms)
             else:
                 self._intake.wait(piece, closing.delay_ms, Outcome.EARLY)

@@ -47,6 +47,7 @@ class Intake:
         self._suspects = state.suspects
         self._dependents = state.dependents
         self._lines = state.lines
+        self._delays = state.delays
         self._copies = state.copies
         self._gate = state.gate
         self._backlog = state.backlog
@@ -105,8 +106,7 @@ class Intake:
             self._other_apps.forget_unfit()
         self._lines.assign(self._partitions.all_epochs())
         self._dependents.assign(self._partitions.epochs())
-        if self._state.delays is not None:
-            self._state.delays.assign()
+        self._delays.assign()
 
     def look_at_pauses(self) -> None:
         """Notices which queues were paused or resumed. A queue that no live node serves counts as paused.
@@ -115,14 +115,13 @@ class Intake:
         tasks, and the position could not pass them.
         """
         paused = self._ledger.paused_queues() | self._forwarding.unserved
-        stores = self._state.delays is not None and self._ledger.version >= STORES_PAUSED
+        stores = self._ledger.version >= STORES_PAUSED
         if paused == self._state.paused and stores == self._stores_paused:
             return
         self._state.paused = self._partitions.paused = paused
         self._stores_paused = stores
-        self._backlog.store = self._state.delays if stores else None
-        if self._state.delays is not None:
-            self._state.delays.pause(paused)
+        self._backlog.store = self._delays if stores else None
+        self._delays.pause(paused)
         if self._partitions.queues:
             self._lines.freed(None)
         if stores:
@@ -156,9 +155,9 @@ class Intake:
                 self.route(part, span)
 
     def route(self, piece: TaskSlice, span: Span) -> None:
-        if self._state.delays is not None and self._is_for_store(piece, span):
+        if self._is_for_store(piece, span):
             early_ms = self._state.wall_ms + span.detail if span.outcome is Outcome.EARLY else 0
-            self._state.delays.hand_on(piece, max(early_ms, due_by_message(piece)))
+            self._delays.hand_on(piece, max(early_ms, due_by_message(piece)))
             return
         match span.outcome:
             case Outcome.NEW | Outcome.UNALLOCATED | Outcome.GRANTED:
@@ -168,16 +167,16 @@ class Intake:
                     # Look again after DUE_LOOK_MS at the latest:
                     # the wall clock may be wrong now, and set right soon.
                     self.wait(piece, min(wait_ms, DUE_LOOK_MS), Outcome.NEW)
-                elif piece.row is None and piece.is_delayed and self._state.delays is not None:
-                    self._state.delays.look_up(piece)
+                elif piece.row is None and piece.is_delayed:
+                    self._delays.look_up(piece)
                 else:
                     self.line_up(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
                 # A dead task was parked before it was settled, so the position may pass it.
                 self.settled(piece)
                 # A former owner may have written a row. On Kafka the row at this place may be another task's.
-                if self._state.delays is not None and due_by_message(piece) and not self._partitions.queues:
-                    self._state.delays.ended(piece)
+                if due_by_message(piece) and not self._partitions.queues:
+                    self._delays.ended(piece)
             case Outcome.SUSPECT:
                 for part in self._suspects_with_turn(piece):
                     self._suspects.add(part, span.fence, self._state.now_ms)
@@ -215,11 +214,11 @@ class Intake:
     def back(self, piece: TaskSlice) -> None:
         """Sorts a piece again after it has waited. If it came from the store, it is first fetched from there again,
         because somebody may have rescheduled it meanwhile."""
-        if piece.row is None or self._state.delays is None:
+        if piece.row is None:
             piece.enter(SliceState.SORTING)
             self.sort(piece)
         else:
-            self._state.delays.again(piece)
+            self._delays.again(piece)
 
     def wait(self, piece: TaskSlice, wait_ms: int, why: Outcome | None) -> None:
         self._partitions.wait(piece, self._state.now_ms + wait_ms, why)
@@ -228,8 +227,8 @@ class Intake:
         """The position may pass the piece: the ledger has it executed, dead or cancelled, or it was parked."""
         if piece.row is None:
             self._partitions.settled(piece)
-        elif self._state.delays is not None:
-            self._state.delays.settled(piece)
+        else:
+            self._delays.settled(piece)
 
     # --- lining up ----------------------------------------------------------------------------------------------
 
@@ -296,8 +295,8 @@ class Intake:
             # ends the wait before that.
             wait_ms = max(wait_ms, min((self._ledger.now_ms - place.since_ms) // 10, RATE_LOOK_MS_MAX))
         wait_ms = place.due_ms - wall_ms if place.due_ms > wall_ms else wait_ms
-        if is_far_retry(wait_ms) and self._state.delays is not None:
-            self._state.delays.hand_on(piece, wall_ms + wait_ms)
+        if is_far_retry(wait_ms):
+            self._delays.hand_on(piece, wall_ms + wait_ms)
         elif wait_ms > 0:
             look_ms = self._state.now_ms + min(wait_ms, DUE_LOOK_MS)
             self._partitions.wait(piece, look_ms, Outcome.NEW, b"" if place.due_ms > wall_ms else place.key)
@@ -336,14 +335,14 @@ class Intake:
             if wait_ms:
                 self.wait(piece, wait_ms, None)
                 return
-        if is_paused and self._stores_paused and self._state.delays is not None:
-            self._state.delays.until_resumed(piece, self.may_have_run(piece))
+        if is_paused and self._stores_paused:
+            self._delays.until_resumed(piece, self.may_have_run(piece))
         elif not is_for_others:
             here, stored = self._backlog.divide(piece)
             if here is not None:
                 self._lanes.push(here, self._state.now_ms, self._gate.since_ms(here, self._state.wall_ms))
-            if stored is not None and self._state.delays is not None:
-                self._state.delays.until_needed(stored, self.may_have_run(stored))
+            if stored is not None:
+                self._delays.until_needed(stored, self.may_have_run(stored))
         elif is_paused or not self._forwarding.forward(piece):
             self.wait(piece, LOOK_MS, None)
 
@@ -353,8 +352,8 @@ class Intake:
             return True
         before = self._dependents.before(piece)
         if before.awaited is not None:
-            if (piece.row is not None or has_order(piece.batch)) and self._state.delays is not None:
-                self._state.delays.until_executed(piece, before, self.may_have_run(piece))
+            if piece.row is not None or has_order(piece.batch):
+                self._delays.until_executed(piece, before, self.may_have_run(piece))
             else:
                 self._dependents.wait(piece, before, self._state.now_ms)
             return True
@@ -374,10 +373,9 @@ class Intake:
         for piece in self._dependents.freed.take():
             piece.ready_ms = self._state.wall_ms
             self.back(piece)
-        if self._state.delays is not None:
-            for piece in self._dependents.for_store(self._state.now_ms):
-                before = self._dependents.before(piece)
-                self._state.delays.until_executed(piece, before, self.may_have_run(piece))
+        for piece in self._dependents.for_store(self._state.now_ms):
+            before = self._dependents.before(piece)
+            self._delays.until_executed(piece, before, self.may_have_run(piece))
 
     def _is_for_others(self, piece: TaskSlice) -> bool:
         """Whether this node was told not to serve the queue of the piece."""
@@ -415,8 +413,7 @@ class Intake:
     def confirmed(self, ticket: int) -> None:
         """Sorts pieces after a Confirm: our replica now has all that the ledger decided before we read them."""
         pieces = self._confirming.pop(ticket)
-        if self._state.delays is not None:
-            pieces = [piece for piece in pieces if not self._state.delays.confirmed(piece)]
+        pieces = [piece for piece in pieces if not self._delays.confirmed(piece)]
         for piece in [rest for each in pieces for rest in self._copies.confirmed(each)]:
             piece.enter(SliceState.SORTING)
             for part, span in share_out((piece,), self._ledger.classify(piece.ids)):

@@ -27,6 +27,7 @@ class Reading:
         self._lanes = state.lanes
         self._ledger = state.ledger
         self._lines = state.lines
+        self._delays = state.delays
         self._partitions = state.partitions
         self.unconfirmed: dict[int, m.LinesLoaded] = {}
         """Loads that wait for a Confirm, by its ticket."""
@@ -46,7 +47,7 @@ class Reading:
             if isinstance(item, Fetched):
                 batch, stored_ms = item.batch, item.stored_ms
                 if 0 < stored_ms < old_ms:
-                    self._partitions.is_old(item)
+                    self._partitions.distrust_up_to(item)
             else:
                 batch, stored_ms = batch_of(item), 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
@@ -56,8 +57,7 @@ class Reading:
             pieces.append(piece)
         if line is None:
             self._lines.expect(pieces)
-        takes_copies = self._partitions.queues and self._state.delays is not None
-        if takes_copies and (doubled := [*filter(may_have_copies, pieces)]):
+        if self._partitions.queues and (doubled := [*filter(may_have_copies, pieces)]):
             for piece in doubled:
                 self._bodies.add(piece)
             self._state.effects.append(self._copies.look_up(doubled))
@@ -83,17 +83,15 @@ class Reading:
 
     def stored(self, event: m.StoreAnswer) -> None:
         """Handles an answer of the store of delayed tasks."""
-        if self._state.delays is None:
-            return
         match event:
             case m.Deferred(ticket):
-                for piece in self._state.delays.deferred(ticket):
+                for piece in self._delays.deferred(ticket):
                     self._intake.doubt_our_replica(piece)
             case m.DelayedMoved(ticket):
-                self._state.delays.moved(ticket)
+                self._delays.moved(ticket)
             case m.DueLoaded():
-                self._state.delays.loaded(event)
-                for partition, shelf in self._state.delays.found_shelves():
+                self._delays.loaded(event)
+                for partition, shelf in self._delays.found_shelves():
                     self._lines.found(partition, shelf)
             case m.LinesLoaded() if event.has_dependents:
                 self.unconfirmed[ticket := next(self._state.numbers)] = event
@@ -101,18 +99,18 @@ class Reading:
             case m.LinesLoaded():
                 self.lines_loaded(event)
             case m.DueEnqueued():
-                self._take_due(self._state.delays.enqueued(event))
+                self._take_due(self._delays.enqueued(event))
             case m.DueFetched():
-                self._take_due(self._state.delays.fetched(event))
+                self._take_due(self._delays.fetched(event))
             case m.LookedUp(ticket) if ticket in self._copies:
                 firsts, others = self._copies.looked_up(event)
                 self._join_and_sort(firsts)
                 for piece in others:
                     self._intake.doubt_our_replica(piece)
             case m.LookedUp():
-                for piece in self._state.delays.looked_up(event):
+                for piece in self._delays.looked_up(event):
                     self._intake.line_up(piece)
-        for piece, due_ms in self._state.delays.lines_written.take():
+        for piece, due_ms in self._delays.lines_written.take():
             self._lines.written(piece, due_ms & ~1)
 
     def lines_loaded(self, event: m.LinesLoaded) -> None:
@@ -121,27 +119,25 @@ class Reading:
             if has_no_time(found.row.due_ms):
                 self._bodies.add(piece)
                 self._intake.sort(piece)
-            elif self._state.delays is not None:  # a new rule has ended its debounce
-                self._state.delays.hand_on(piece, min(found.row.due_ms, self._state.wall_ms))
+            else:  # a new rule has ended its debounce
+                self._delays.hand_on(piece, min(found.row.due_ms, self._state.wall_ms))
 
     def _take_due(self, due: list[DueEntry]) -> None:
         pieces: list[TaskSlice] = []
         for piece in map(_piece_of, due):
             if self._backlog.admit_due(piece):
                 pieces.append(piece)
-            elif self._state.delays is not None:
-                self._state.delays.until_needed(piece, self._intake.may_have_run(piece))
+            else:
+                self._delays.until_needed(piece, self._intake.may_have_run(piece))
         self._join_and_sort(pieces)
 
     def delays_changed(self, partitions: frozenset[int]) -> None:
-        if self._state.delays is None:
-            return
         for piece in self._lanes.take_out(lambda piece: piece.is_delayed and piece.partition in partitions):
-            self._state.delays.again(piece)
+            self._delays.again(piece)
         # A reschedule has held these tasks in the ledger. It may have left their due times as they were.
         for piece in self._partitions.take_early(partitions):
             self._intake.back(piece)
-        self._state.delays.changed(partitions)
+        self._delays.changed(partitions)
         self._lines.look_again(partitions)
 
     # --- reading on ---------------------------------------------------------------------------------------------
@@ -155,14 +151,11 @@ class Reading:
             if is_open and room > 0:
                 self._state.effects.extend(self._state.line_loads.loads())
             room -= self._lines.overflow
-        if self._state.delays is not None:
-            if is_open:
-                self._state.delays.fetch_left(self._backlog.wanted_from_store)
-            self._state.effects.extend(
-                self._state.delays.look(self._state.now_ms, self._state.wall_ms, is_open, room)
-            )
-            room -= self._state.delays.tasks
-            is_open = is_open and self._state.delays.keeps_up
+        if is_open:
+            self._delays.fetch_left(self._backlog.wanted_from_store)
+        self._state.effects.extend(self._delays.look(self._state.now_ms, self._state.wall_ms, is_open, room))
+        room -= self._delays.tasks
+        is_open = is_open and self._delays.keeps_up
         if is_open and not self._lines.waits_for_loads:
             self._state.effects.extend(
                 self._partitions.reads(room, self._backlog.needs, self._backlog.wanted_from_log)

@@ -57,12 +57,14 @@ class CoordinatorState:
         self.backlog = Backlog(settings, ledger, self.lanes, self.gate, self.partitions, self.bodies)
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         self.dependents = Dependents(ledger, self.partitions)
-        self.lines = ValueLines(settings.values, ledger, self.partitions, self.bodies, self.dependents)
+        due = DueQueue(DueSettings(), 0)
+        self.delays = Delays(self.partitions, self.numbers, due, self.dependents, ledger)
+        self.lines = ValueLines(
+            settings.values, ledger, self.partitions, self.bodies, self.dependents, self.delays
+        )
         self.line_loads = ValueLoads(settings.values, self.partitions, self.lines)
         self.holders = ValueHolders(settings.values, ledger, self.lanes, self.lines)
         self.admissions = Admissions(settings.values, ledger, self.lines)
-        self.delays: Delays | None = None
-        """None if the log keeps no delayed tasks."""
         self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         self.other_apps = OtherApps()
         self.claimed_ids = ClaimedIds()
@@ -78,7 +80,3 @@ class CoordinatorState:
         self.now_ms, self.wall_ms = now_ms, wall_ms
         self.lines.now_ms, self.lines.wall_ms = now_ms, wall_ms
         self.gate.set_clocks(now_ms, wall_ms)
-        if self.delays is None and self.settings.delays:  # only now, because it begins at the present time
-            due = DueQueue(DueSettings(), wall_ms)
-            self.delays = Delays(self.partitions, self.numbers, due, self.dependents, self.ledger)
-            self.lines.store = self.delays

@@ -208,7 +208,6 @@ class FakeNode(CoordinatorDriver[World]):
             node=name,
             testimony_wait_ms=500,
             work_tasks_max=8,
-            delays=True,
             ready_max=world.ready_max,
             bodies_bytes_max=world.bodies_bytes_max,
             values=world.values,

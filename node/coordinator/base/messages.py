@@ -69,7 +69,6 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     grace_ms: int = 0  # these three: see node/coordinator/graces.py
     grace_ms_max: int = 0
     began_alone: bool = False  # whether the cluster had no other node when this one started
-    delays: bool = False  # whether the log keeps delayed tasks; else they wait in memory
     lost_attempts_max: int = 20  # attempts lost with worker or node, beyond the handler's retries
     served: frozenset[str] = frozenset()  # the queues whose tasks this node runs; empty: all
     tells_errors: bool = True  # whether texts of errors go into the ledger, which encrypts nothing

@@ -204,8 +204,10 @@ class Partitions:
                 moved[number] = partition.committed = position
         return moved
 
-    def is_old(self, item: Fetched) -> None:
-        """Notes that the ledger may have forgotten a run of these tasks, and of all tasks below them in the log."""
+    def distrust_up_to(self, item: Fetched) -> None:
+        """Records that the ledger may have forgotten a run of these tasks, and of all earlier ones.
+
+        The ledger reports a keyed task that it has forgotten as new. So the node puts such tasks in doubt."""
         partition = self._owned[item.partition]
         partition.old_end = max(partition.old_end, item.end)
 

@@ -80,9 +80,8 @@ class ValueLines:
     _partitions: Partitions
     _bodies: BodyRoom
     _dependents: Dependents
+    store: Delays
 
-    store: Delays | None = field(default=None, init=False)
-    """None if the log keeps no delayed tasks."""
     tasks = 0
     """How many tasks wait in memory."""
     entered = 0
