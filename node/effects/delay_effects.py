@@ -20,10 +20,11 @@ from oncekeeper.log.delay_port import Delayed, DelayStore, FetchedRows, fetched_
 from oncekeeper.log.port import Appended
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, answer_of_store
 from oncekeeper.node.coordinator.waiting.resumed import is_look
-from oncekeeper.node.coordinator.waiting.value_store import ALL, load_lines
+from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.bulk_turns import BulkTurns
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS, RetryingLog
 from oncekeeper.node.ports import Clock, LogPart, LogReads

@@ -12,7 +12,8 @@ from attrs import define
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.errors import LogUnusable
 from oncekeeper.log.children import Children, children_of
-from oncekeeper.node.coordinator.waiting.flows import FlowsWalked, FlowWalks, WalkFlows
+from oncekeeper.node.coordinator.base.messages import FlowsWalked, WalkFlows
+from oncekeeper.node.coordinator.waiting.flows import FlowWalks
 from oncekeeper.node.effects.retrying_log import DISK_RETRY_MS
 from oncekeeper.node.ports import Clock, LogPart
 from oncekeeper.sql.outbox_look import OutboxLook

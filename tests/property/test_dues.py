@@ -17,8 +17,9 @@ from oncekeeper.log.delay_port import ENQUEUE, RUN, Deferral, Delayed, LogPositi
 from oncekeeper.log.memory import MemoryLog
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.store_requests import EnqueueDue, FetchDue, LoadDue
 from oncekeeper.node.coordinator.waiting import due_queue as dues
-from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings, EnqueueDue, FetchDue, LoadDue
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from tests.support.searches import tries
 
 START_MS = 1_800_000_000_000

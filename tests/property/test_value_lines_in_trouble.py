@@ -14,8 +14,9 @@ from oncekeeper.log.delay_port import RUN, Deferral, has_no_time, when_admitted
 from oncekeeper.message.envelope import TIME_MS_MAX, TaskBatch
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.store_requests import ALL, LineWanted
 from oncekeeper.node.coordinator.waiting.delays import answer_of_store
-from oncekeeper.node.coordinator.waiting.value_store import ALL, LineWanted, load_lines
+from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.node.effects.delay_effects import DelayEffects, load_open_lines
 from oncekeeper.raft.ledger.commands import Admit, AllocateIds, Cancel, PutQueue
 from tests.property.test_value_lines import ORDERED, TIGHT, SlowStoreNode, ValueWorld, never_fails

@@ -35,6 +35,9 @@ LINES: Sequence[Sequence[str]] = (
         "node/http_session.py",
         "node/ports.py",
     ),
+    ("node/coordinator/waiting",),
+    ("node/coordinator/scheduling",),
+    ("node/coordinator/base",),
     ("node/links.py", "node/telemetry", "raft/replica.py"),
     (
         "chaos/recording",

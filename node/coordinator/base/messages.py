@@ -16,14 +16,13 @@ from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.log.delay_port import Deferral, Delayed, LogPosition
 from oncekeeper.log.port import Fetched, Item, ParkedTask, Undecodable
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.flow_walk import Flow, FlowState
 from oncekeeper.node.coordinator.base.slices import Seat, TaskSlice
-from oncekeeper.node.coordinator.waiting.due_queue import EnqueueDue as EnqueueDue
-from oncekeeper.node.coordinator.waiting.due_queue import FetchDue as FetchDue
-from oncekeeper.node.coordinator.waiting.due_queue import LoadDue as LoadDue
-from oncekeeper.node.coordinator.waiting.flows import FlowsWalked as FlowsWalked
-from oncekeeper.node.coordinator.waiting.flows import WalkFlows as WalkFlows
-from oncekeeper.node.coordinator.waiting.value_store import LinesLoaded as LinesLoaded
-from oncekeeper.node.coordinator.waiting.value_store import LoadLines as LoadLines
+from oncekeeper.node.coordinator.base.store_requests import EnqueueDue as EnqueueDue
+from oncekeeper.node.coordinator.base.store_requests import FetchDue as FetchDue
+from oncekeeper.node.coordinator.base.store_requests import LinesLoaded as LinesLoaded
+from oncekeeper.node.coordinator.base.store_requests import LoadDue as LoadDue
+from oncekeeper.node.coordinator.base.store_requests import LoadLines as LoadLines
 from oncekeeper.node.history.model import Attempt
 from oncekeeper.raft.ledger import reads
 from oncekeeper.raft.ledger.commands import Answer, Command
@@ -279,6 +278,12 @@ class DelaysChanged(msgspec.Struct, frozen=True):
     partitions: frozenset[int]
 
 
+class FlowsWalked(msgspec.Struct, frozen=True):
+    """The answer to WalkFlows."""
+
+    states: dict[Flow, FlowState]
+
+
 class Tick(msgspec.Struct, frozen=True):
     """Time has passed, or the ledger has changed, so waiting tasks may be free to run."""
 
@@ -380,6 +385,12 @@ class LookUp(msgspec.Struct, frozen=True):
     read: tuple[Fetched, ...]
     by_id: bool = False
     """Ask instead whether these tasks of one partition have an earlier copy there (second_copies.py)."""
+
+
+class WalkFlows(msgspec.Struct, frozen=True):
+    """Let ``FlowWalks`` go on with these flows."""
+
+    flows: tuple[Flow, ...]
 
 
 class AskOthers(msgspec.Struct, frozen=True):

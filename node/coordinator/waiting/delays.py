@@ -59,8 +59,9 @@ from oncekeeper.node.coordinator.base.slices import (
     line_name,
     share_out,
 )
+from oncekeeper.node.coordinator.base.store_requests import EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
-from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, EnqueueDue, FetchDue, part_of
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, part_of
 from oncekeeper.node.coordinator.waiting.resumed import ResumedTasks, is_look
 from oncekeeper.node.coordinator.waiting.value_store import load_lines
 from oncekeeper.raft.ledger.commands import Outcome

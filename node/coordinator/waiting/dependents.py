@@ -41,10 +41,10 @@ from oncekeeper.log.delay_port import (
 )
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of
-from oncekeeper.node.coordinator.base.messages import LedgerReads
+from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, is_keyed
-from oncekeeper.node.coordinator.waiting.flows import Flows, FlowsWalked, flow_of
+from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.raft.ledger.commands import Effects, MergeEnded, Outcome, Resolved, Result, Settle
 
 HERE_MS = 2_000

@@ -32,11 +32,11 @@ import msgspec
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.log.delay_port import ENQUEUE, Delayed, LogPosition, gathered, has_no_time
+from oncekeeper.node.coordinator.base.store_requests import ALL, EnqueueDue, FetchDue, LoadDue
 from oncekeeper.node.coordinator.waiting.timing_wheel import TimingWheel
 
 T = TypeVar("T")
 
-OFFSET_MAX = 1 << 62
 
 LOOK_MS_MAX = 1_000
 """The longest time between two looks while tasks wait, because the wall clock may be set forward meanwhile."""
@@ -47,31 +47,6 @@ class DueSettings(msgspec.Struct, frozen=True):
     rows_max: int = 5_000  # of one partition in the wheel; more are loaded when half of them are gone
     fetch_max: int = 4_096  # tasks of one FetchDue or EnqueueDue
     fetch_rows_max: int = 256  # of one FetchDue; the event loop reads them, and must not delay heartbeats
-
-
-# --- what it asks for -----------------------------------------------------------------------------------------
-
-
-class LoadDue(msgspec.Struct, frozen=True):
-    """``store.due((partition,), until_ms, after, limit)``; the answer goes to ``loaded``."""
-
-    partition: int
-    epoch: int
-    until_ms: int
-    after: Delayed | None
-    limit: int
-
-
-class FetchDue(msgspec.Struct, frozen=True):
-    """``store.fetch(rows)``; the answer goes to ``fetched``."""
-
-    rows: tuple[Delayed, ...]
-
-
-class EnqueueDue(msgspec.Struct, frozen=True):
-    """``store.enqueue(rows)``; then ``fetched`` is called with the rows that could not be enqueued."""
-
-    rows: tuple[Delayed, ...]
 
 
 Effect = LoadDue | FetchDue | EnqueueDue
@@ -217,7 +192,7 @@ class DueQueue:
         known.cut = len(rows) >= load.limit
         # If the page was not full, it holds all rows up to ``until_ms``:
         # the frontier is after the last possible one.
-        known.after = rows[-1] if known.cut else Delayed(load.until_ms, load.partition, OFFSET_MAX)
+        known.after = rows[-1] if known.cut else Delayed(load.until_ms, load.partition, ALL)
         for row in rows:
             self._insert(known, row)
         self.stored(late)

@@ -26,6 +26,7 @@ from oncekeeper.node.coordinator.base.flow_walk import (
     Round,
     before_in,
 )
+from oncekeeper.node.coordinator.base.messages import FlowsWalked, WalkFlows
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.raft.ledger.reads import LedgerReads
 
@@ -35,18 +36,6 @@ delays.py, after which the dependents in the store are looked at."""
 KEPT_MS = 60_000
 """What is known of a flow is forgotten if no dependent has asked for so long."""
 FLOWS_AT_ONCE = 256
-
-
-class WalkFlows(msgspec.Struct, frozen=True):
-    """An effect: let ``FlowWalks`` go on with these flows."""
-
-    flows: tuple[Flow, ...]
-
-
-class FlowsWalked(msgspec.Struct, frozen=True):
-    """The answer to WalkFlows."""
-
-    states: dict[Flow, FlowState]
 
 
 def flow_of(batch: TaskBatch) -> Flow | None:

@@ -24,7 +24,7 @@ from oncekeeper.log.delay_port import (
     when_resumed,
 )
 from oncekeeper.node.coordinator.base.slices import Left
-from oncekeeper.node.coordinator.waiting.due_queue import OFFSET_MAX, LoadDue
+from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue
 
 PAGE_ROWS = 1_024
 _END_MS = 2 * WHEN_RESUMED_MS
@@ -113,4 +113,4 @@ def is_look(load: LoadDue) -> bool:
 
 def _before(partition: int, due_ms: int) -> Delayed:
     """Returns a cursor before all rows of this due time."""
-    return Delayed(due_ms - 1, partition, OFFSET_MAX)
+    return Delayed(due_ms - 1, partition, ALL)

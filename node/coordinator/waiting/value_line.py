@@ -18,7 +18,7 @@ from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import Reservation
 from oncekeeper.node.coordinator.base.slices import TaskSlice, is_keyed
-from oncekeeper.node.coordinator.waiting.value_store import ALL
+from oncekeeper.node.coordinator.base.store_requests import ALL
 
 UNKNOWN: Final = -1
 _offset_of = attrgetter("piece.offset")

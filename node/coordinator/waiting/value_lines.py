@@ -39,11 +39,11 @@ from oncekeeper.node.coordinator.base.body_room import BodyRoom
 from oncekeeper.node.coordinator.base.messages import LedgerReads, ValueSettings
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.slices import Left, SliceState, TaskSlice, is_keyed, line_name
+from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, InLine, ValueLine
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
-from oncekeeper.node.coordinator.waiting.value_store import ALL
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE, ValuePlace
 
 READY_IDLE = 120

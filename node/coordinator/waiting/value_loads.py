@@ -21,12 +21,12 @@ from attrs import define
 from oncekeeper.log.delay_port import WHEN_RESUMED_MS, Delayed, shelf_of, waits_for_value
 from oncekeeper.node.coordinator.base.messages import ValueSettings
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
 from oncekeeper.node.coordinator.waiting.delays import Delays, DueEntry
 from oncekeeper.node.coordinator.waiting.due_queue import part_of
 from oncekeeper.node.coordinator.waiting.value_line import UNKNOWN, ValueLine
 from oncekeeper.node.coordinator.waiting.value_lines import OwnedLines, ValueLines
 from oncekeeper.node.coordinator.waiting.value_shelf import ValueShelf
-from oncekeeper.node.coordinator.waiting.value_store import ALL, LinesLoaded, LineWanted, LoadLines
 
 FIRST_LOAD_TASKS = 16  # few, because the line may be blocked
 LINES_MAX = 64  # of one load; the event loop may have to decode a batch for each

@@ -9,75 +9,19 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
-from typing import Final
 
-import msgspec
-
-from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import (
     Delayed,
     DelayReads,
     LogPosition,
-    Reservation,
     fetch_page,
     has_no_time,
-    waits_for_tasks,
     waits_for_value,
 )
-from oncekeeper.log.port import Fetched, Undecodable
-from oncekeeper.node.coordinator.waiting.due_queue import OFFSET_MAX, part_of
+from oncekeeper.node.coordinator.base.store_requests import ALL, LinesLoaded, LineWanted, LoadLines
+from oncekeeper.node.coordinator.waiting.due_queue import part_of
 
-ALL: Final = OFFSET_MAX
-"""An offset behind all tasks."""
 _due_of, _offset_of = attrgetter("due_ms"), attrgetter("offset")
-
-
-class LineWanted(msgspec.Struct, frozen=True, gc=False):
-    number: int
-    offset: int  # of the first task that is wanted
-    tasks_max: int
-    end: int = 0  # of the tasks in memory
-    is_swept: bool = False
-    """Whether the lines with the next numbers are wanted, too."""
-
-
-class LoadLines(msgspec.Struct, frozen=True):
-    """Fetch the next tasks of these lines. Also list up to ``rows_max`` rows with the numbers in ``sweep``."""
-
-    partition: int
-    epoch: int
-    lines: tuple[LineWanted, ...]  # ascending by number
-    rows_max: int
-    sweep: tuple[int, int] | None = None  # the first number, and the last one
-    read_to: int = ALL  # how far the node has read the partition
-    until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
-    holders: tuple[tuple[TaskId, bool], ...] = ()
-    """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
-
-
-class LinesLoaded(msgspec.Struct, frozen=True):
-    load: LoadLines
-    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
-    ends: tuple[int, ...]
-    """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
-    swept: tuple[Delayed, ...]
-    reserved: dict[int, tuple[int, list[Reservation]]] = {}
-    """For each line that has reservations: an offset, and those below it."""
-    is_bare: bool = False
-    locked: tuple[Delayed, ...] = ()
-    """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
-    of its line."""
-    log_end: int = ALL
-    """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
-    holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
-
-    @property
-    def has_dependents(self) -> bool:
-        return any(waits_for_tasks(each.row.due_ms) for _, some in self.reserved.values() for each in some)
-
-    @property
-    def needs_log_end(self) -> bool:
-        return any(row.offset > self.load.read_to for row, _ in self.found)
 
 
 def load_lines(store: DelayReads, load: LoadLines) -> LinesLoaded:

@@ -7,9 +7,10 @@ import itertools
 from oncekeeper.log.delay_port import Delayed
 from oncekeeper.node.coordinator.base.messages import CoordinatorSettings, DueLoaded
 from oncekeeper.node.coordinator.base.partitions import Partitions
+from oncekeeper.node.coordinator.base.store_requests import LoadDue
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
-from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings, LoadDue
+from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
 from oncekeeper.node.coordinator.waiting.resumed import is_look
 from oncekeeper.raft.ledger.ledger import Ledger
 

@@ -1,0 +1,84 @@
+"""The messages with which the coordinator gets waiting tasks back from the log's store (pure)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from oncekeeper.dedup.ids import TaskId
+from oncekeeper.log.delay_port import Delayed, Reservation, waits_for_tasks
+from oncekeeper.log.port import Fetched, Undecodable
+
+ALL: Final = 1 << 62
+"""An offset behind all tasks."""
+
+
+class LoadDue(msgspec.Struct, frozen=True):
+    """``store.due((partition,), until_ms, after, limit)``. The answer is DueLoaded."""
+
+    partition: int
+    epoch: int
+    until_ms: int
+    after: Delayed | None
+    limit: int
+
+
+class FetchDue(msgspec.Struct, frozen=True):
+    """``store.fetch(rows)``. The answer is DueFetched."""
+
+    rows: tuple[Delayed, ...]
+
+
+class EnqueueDue(msgspec.Struct, frozen=True):
+    """``store.enqueue(rows)``. The answer is DueEnqueued."""
+
+    rows: tuple[Delayed, ...]
+
+
+class LineWanted(msgspec.Struct, frozen=True, gc=False):
+    number: int
+    offset: int  # of the first task that is wanted
+    tasks_max: int
+    end: int = 0  # of the tasks in memory
+    is_swept: bool = False
+    """Whether the lines with the next numbers are wanted, too."""
+
+
+class LoadLines(msgspec.Struct, frozen=True):
+    """Fetch the next tasks of these lines. Also list up to ``rows_max`` rows with the numbers in ``sweep``."""
+
+    partition: int
+    epoch: int
+    lines: tuple[LineWanted, ...]  # ascending by number
+    rows_max: int
+    sweep: tuple[int, int] | None = None  # the first number, and the last one
+    read_to: int = ALL  # how far the node has read the partition
+    until_ms: int = 0  # of the reservations for a later time, only the soonest is wanted
+    holders: tuple[tuple[TaskId, bool], ...] = ()
+    """Tasks that are wanted from whatever line they stand in. True: also if the task waits for a time."""
+
+
+class LinesLoaded(msgspec.Struct, frozen=True):
+    load: LoadLines
+    found: tuple[tuple[Delayed, Fetched | Undecodable], ...]
+    ends: tuple[int, ...]
+    """For each line: ``found`` has all of its tasks from the wanted offset up to this one."""
+    swept: tuple[Delayed, ...]
+    reserved: dict[int, tuple[int, list[Reservation]]] = {}
+    """For each line that has reservations: an offset, and those below it."""
+    is_bare: bool = False
+    locked: tuple[Delayed, ...] = ()
+    """For each line that has one: the first row whose encryption key is missing. ``found`` lacks it, and the rest
+    of its line."""
+    log_end: int = ALL
+    """Where the partition ended after the rows were found. Only Kafka's store can have rows beyond that."""
+    holders: tuple[tuple[Delayed, Fetched | Undecodable], ...] = ()
+
+    @property
+    def has_dependents(self) -> bool:
+        return any(waits_for_tasks(each.row.due_ms) for _, some in self.reserved.values() for each in some)
+
+    @property
+    def needs_log_end(self) -> bool:
+        return any(row.offset > self.load.read_to for row, _ in self.found)
