@@ -69,6 +69,8 @@ class Judge(RunRecord):
         self.lives: dict[TaskId, TaskLife] = {}
         self.canonical: dict[int, bytes] = {}
         self._synced: dict[str, dict[int, int]] = {}  # by node and term: the highest index
+        self.durable: set[tuple[int, int]] = set()
+        """The index and term of each entry that ``committed`` has checked."""
         self.highest = 0
         self.last_id = 0
         """The highest number that was given out as an id."""
@@ -117,6 +119,7 @@ class Judge(RunRecord):
     def committed(self, node: str, index: int, term: int, voters: int) -> None:
         """Checks that a majority has synced the entry. This is checked directly, because a fault rarely strikes at
         the one moment at which an unsynced entry would be lost."""
+        self.durable.add((index, term))
         holders = sum(
             any(end >= index for later, end in ends.items() if later >= term)
             for ends in self._synced.values()

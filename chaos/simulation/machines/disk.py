@@ -152,7 +152,7 @@ class Disk:
         self.name_changes_total = 0
 
     def file(self, key: FileKey) -> FileState:
-        return self.files.setdefault(key, FileState())
+        return self.files.get(key) or self.files.setdefault(key, FileState())
 
     def add_durable(self, path: str, key: FileKey, content: bytes) -> None:
         self.files[key] = FileState(bytearray(content))

@@ -222,9 +222,8 @@ class SimulatedFiles:
             raise PowerLost(f"at operation {self.steps}, {operation}")
 
     def change(self, key: int, change: Change) -> None:
-        self.live(key)
+        apply_change(self.live(key), change)
         self.disk.file(key).add(change)
-        apply_change(self._live[key], change)
 
     def live(self, key: int) -> bytearray:
         if key not in self._live:

@@ -31,6 +31,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 TURN_S_MIN, TURN_S_SPAN = 10e-6, 60e-6
 """How long a loop waits before it runs a callback that is ready: the minimum, and a random addition."""
 TIMER_LATE_S = 400e-6
@@ -146,22 +148,13 @@ class Scheduler:
         self._is_cleared = True  # the present event may still schedule others
 
 
-class SimulatedTimer:
+class SimulatedTimer(msgspec.Struct, eq=False):
     """Replaces asyncio.TimerHandle, with the methods that are used."""
 
-    __slots__ = ("_args", "_callback", "_context", "_when")
-
-    def __init__(
-        self,
-        when: float,
-        callback: Callable[..., Any] | None,
-        args: tuple[Any, ...],
-        context: contextvars.Context | None,
-    ) -> None:
-        self._when = when
-        self._callback = callback
-        self._args = args
-        self._context = context
+    _when: float
+    _callback: Callable[..., Any] | None
+    _args: tuple[Any, ...]
+    _context: contextvars.Context | None
 
     def when(self) -> float:
         return self._when
@@ -175,9 +168,8 @@ class SimulatedTimer:
 
 
 class NumberedFuture(asyncio.Future):  # type: ignore[type-arg]
-    def __init__(self, number: int, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(loop=loop)
-        self.number = number
+    __slots__ = ("number",)
+    number: int
 
     def __hash__(self) -> int:
         return self.number
@@ -269,6 +261,7 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         Actor.__init__(self, number)
         self.scheduler = scheduler
         self.clock = clock
+        self.time = clock.time
         self.name = name
         self.kill_after = 0
         """If above 0: after how many more callbacks the process dies."""
@@ -284,15 +277,10 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
         self._turning = False
         self._numbers = 0
         self._tasks: list[NumberedTask] = []
-        self._context = contextvars.Context()
 
     # --- what asyncio and the product call ----------------------------------------------------------------------
 
-    def time(self) -> float:
-        return self.clock.time()
-
-    def get_debug(self) -> bool:
-        return False
+    get_debug = bool  # False, without a call of Python for each future
 
     def is_running(self) -> bool:
         return True
@@ -325,7 +313,9 @@ class ProcessLoop(_Loop, Actor):  # type: ignore[misc]
 
     def create_future(self) -> Any:
         self._numbers += 1
-        return NumberedFuture(self._numbers, self)
+        future = NumberedFuture(loop=self)
+        future.number = self._numbers
+        return future
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None) -> Any:
         self._numbers += 1

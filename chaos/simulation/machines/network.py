@@ -69,19 +69,16 @@ class SimulatedConnection:
 
     def __init__(self, network: Network, ends: tuple[SimulatedTransport, SimulatedTransport]) -> None:
         self.network = network
-        self.ends = ends
         self.is_open = {end.node_id: False for end in ends}
         self.queues: dict[str, deque[tuple[float, Message]]] = {end.node_id: deque() for end in ends}
         self.full: set[str] = set()
         self._pumping: set[str] = set()
         self._frames = {end.node_id: FrameReader(FRAME_BYTES_MAX) for end in ends}
-
-    def other(self, name: str) -> SimulatedTransport:
-        return self.ends[1] if self.ends[0].node_id == name else self.ends[0]
+        self.other = {end.node_id: far for end, far in (ends, ends[::-1])}
 
     def send(self, source: str, message: Message) -> None:
         network = self.network
-        target = self.other(source)
+        target = self.other[source]
         queue = self.queues[target.node_id]
         path = network.path(source, target.node_id)
         draw = network.scheduler.random.random()
@@ -89,14 +86,14 @@ class SimulatedConnection:
         if queue and queue[-1][0] > due:
             due = queue[-1][0]
         queue.append((due, message))
-        share = REPEATED_SNAPSHOTS if isinstance(message, SnapshotChunk) else network.repeated
+        share = REPEATED_SNAPSHOTS if type(message) is SnapshotChunk else network.repeated
         if draw < share and not isinstance(message, ForwardedCommands):
             network.scheduler.after(
                 network.repeat_s * draw / share, network.actor, self._repeat, target, message
             )
-        if isinstance(message, Vote) and network.on_vote is not None:
+        if network.on_vote is not None and type(message) is Vote:
             network.on_vote(source, target.node_id)
-        if isinstance(message, SnapshotChunk) and network.on_snapshot is not None:
+        if network.on_snapshot is not None and type(message) is SnapshotChunk:
             network.on_snapshot(target.node_id)
         if len(queue) >= WINDOW:
             self.full.add(source)
@@ -104,7 +101,7 @@ class SimulatedConnection:
 
     def _repeat(self, target: SimulatedTransport, message: Message) -> None:
         name = target.node_id
-        if self.is_open[name] and self.is_open[self.other(name).node_id]:
+        if self.is_open[name] and self.is_open[self.other[name].node_id]:
             queue = self.queues[name]
             queue.append((max(self.network.scheduler.now, queue[-1][0] if queue else 0.0), message))
             self.pump(target)
@@ -113,7 +110,7 @@ class SimulatedConnection:
         """Schedules the delivery of the messages for ``target``."""
         name = target.node_id
         queue = self.queues[name]
-        source = self.other(name).node_id
+        source = self.other[name].node_id
         if name in self._pumping or not queue or self.network.path(source, name).cut:
             return
         self._pumping.add(name)
@@ -125,7 +122,7 @@ class SimulatedConnection:
     def _deliver(self, target: SimulatedTransport) -> None:
         name = target.node_id
         self._pumping.discard(name)
-        queue, source = self.queues[name], self.other(name)
+        queue, source = self.queues[name], self.other[name]
         if self.network.path(source.node_id, name).cut:
             return
         if not self.is_open[name]:
@@ -141,7 +138,8 @@ class SimulatedConnection:
                 source.loop.call_soon(source.receiver.writable, name)
         if messages:
             target.loop.enter(self._receive, target, source.node_id, messages)
-        self.pump(target)
+        if queue:
+            self.pump(target)
 
     def _receive(self, target: SimulatedTransport, source: str, messages: list[Message]) -> None:
         for message in messages:
@@ -163,7 +161,8 @@ class SimulatedConnection:
         """Closes one end. ``tell``: the other end notices it, if there is a path."""
         if not self.is_open[name]:
             return
-        end, other = (self.ends[0], self.ends[1]) if self.ends[0].node_id == name else self.ends[::-1]
+        other = self.other[name]
+        end = self.other[other.node_id]
         self.is_open[name] = False
         self.queues[name].clear()
         peer = end.peers.get(other.node_id)
@@ -316,7 +315,7 @@ class Network:
         now = self.scheduler.now
         path = self._paths[source, target]
         since = path.cut_at if path.cut else now
-        far = connection.other(target)
+        far = connection.other[target]
         if far.loop.dead or far.closed or not connection.is_open[source]:
             # Only one end is open; the other one notices it after a while.
             since = min(since, now - IDLE_S / 2)

@@ -257,7 +257,7 @@ class WatchedReplica(Replica):
         """The terms for which it got a pre-vote, or was asked to take over."""
 
     def message(self, peer: str, message: Message) -> None:
-        if isinstance(message, PreVote | TakeOver):
+        if type(message) in (PreVote, TakeOver):
             self._invited.add(message.term + isinstance(message, TakeOver))
         super().message(peer, message)
 
@@ -265,9 +265,9 @@ class WatchedReplica(Replica):
         engine = self._engine
         if engine is None:
             return  # its start has failed
-        term, votes, is_alone = engine.term, engine.votes, len(engine.members[1].voters) == 1
+        term, votes, (_, members) = engine.term, engine.votes, engine.members
         super()._step()
-        if engine.term > term and not (votes and (is_alone or engine.term in self._invited)):
+        if engine.term > term and not (votes and (len(members.voters) == 1 or engine.term in self._invited)):
             text = f"{self.config.node_id} stands in term {engine.term} without a {'pre-' * votes}vote"
             self._process.world.judge.violated(11, text)
 
@@ -291,8 +291,10 @@ class WatchedReplica(Replica):
 
     def applied(self, index: int, term: int, command: bytes, result: object) -> None:
         assert self._engine is not None
-        voters = min(len(members.voters) for members in self._engine.lists_from(index - 1))
-        self._process.world.judge.committed(self.config.node_id, index, term, voters)
+        judge = self._process.world.judge
+        if (index, term) not in judge.durable:
+            voters = min(len(members.voters) for members in self._engine.lists_from(index - 1))
+            judge.committed(self.config.node_id, index, term, voters)
         super().applied(index, term, command, result)
 
     async def propose(self, payload: bytes, *, timeout_ms: int = 5000, kind: int = PAYLOAD) -> Outcome:

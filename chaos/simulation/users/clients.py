@@ -88,16 +88,16 @@ class Clients:
 
     def start(self) -> None:
         world = self.world
-        for number in range(CLIENTS):
+        for _ in range(CLIENTS):
             self.busy += 1
-            world.scheduler.after(0.4, self.loop, self.loop.enter, self._begin, number)
+            world.scheduler.after(0.4, self.loop, self.loop.enter, self._begin)
         for person in self.people:
             self.busy += 1
             world.scheduler.after(0.45, self.loop, self.loop.enter, self._begin_person, person)
         world.scheduler.after(1.0, self.loop, self.loop.enter, self._begin_rulings)
 
-    def _begin(self, number: int) -> None:
-        self._run(self._client(number))
+    def _begin(self) -> None:
+        self._run(self._client())
 
     def _begin_person(self, person: SimulatedUser) -> None:
         self._run(self._person(person))
@@ -183,7 +183,7 @@ class Clients:
 
     # --- what they do -------------------------------------------------------------------------------------------
 
-    async def _client(self, number: int) -> None:
+    async def _client(self) -> None:
         world, draw = self.world, self.random
         until = world.healed_s - 0.5
         pause_s = 0.2 * until  # longer runs have as many tasks as others
@@ -193,6 +193,8 @@ class Clients:
                 await self._revive()
                 continue
             choice = draw.random()
+            if choice < 0.74 and world.options.values and not world.favoured and draw.random() < 0.75:
+                continue  # the customers keep the cluster busy, unless a fault needs certain handlers
             if choice < 0.58:
                 await self._submit_run()
             elif choice < 0.74:
